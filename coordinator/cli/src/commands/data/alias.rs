@@ -35,10 +35,13 @@ impl AliasCommand {
                     format!("alias {} points to collection {}", alias.name, alias.collection)
                 })
             }
-            Self::List => output.print_response(&client.get("/v1/aliases").await?, |list: AliasList| {
-                let rows = list.aliases.iter().map(|alias| vec![alias.name.to_string(), alias.collection.to_string()]);
-                format_table(&["ALIAS", "COLLECTION"], rows)
-            }),
+            Self::List => {
+                let response = client.get("/v1/aliases").await?;
+                output.print_response(&response, |list: AliasList| {
+                    let rows = list.aliases.iter().map(|alias| [alias.name.to_string(), alias.collection.to_string()]);
+                    format_table(&["ALIAS", "COLLECTION"], rows)
+                })
+            }
             Self::Remove { name } => {
                 let response = client.delete(&path::alias(&name)).await?;
                 output.print_response(&response, |alias: AliasInfo| format!("alias {} removed", alias.name))

@@ -43,14 +43,16 @@ pub(crate) struct BackupArgs {
 /// Runs the subcommand. Without one, downloads the backup and verifies that it ends with its trailer,
 /// the line with the entry count.
 pub(crate) async fn run(args: BackupArgs, client: &Client, cli_output: &CliOutput) -> Result<(), CommandError> {
-    match (args.command, &args.output) {
-        (Some(_), Some(_)) => return Err(CommandError::Usage("--output cannot be used with a subcommand".to_owned())),
-        (Some(_), None) if args.credentials => {
+    if let Some(command) = args.command {
+        if args.output.is_some() {
+            return Err(CommandError::Usage("--output cannot be used with a subcommand".to_owned()));
+        }
+        if args.credentials {
             return Err(CommandError::Usage("--credentials cannot be used with a subcommand".to_owned()));
         }
-        (Some(command), None) => return command.run(client, cli_output).await,
-        (None, _) => {}
+        return command.run(client, cli_output).await;
     }
+
     let output = output_file(args.output);
     let path = if args.credentials { "/v1/admin/backup?credentials=true" } else { "/v1/admin/backup" };
     let result = tokio::select! {
@@ -58,11 +60,13 @@ pub(crate) async fn run(args: BackupArgs, client: &Client, cli_output: &CliOutpu
         // A signal needs handling only if there is a partial file to remove.
         error = wait_for_shutdown("backup"), if output.is_some() => Err(error),
     };
+
     if let (Err(_), Some(target)) = (&result, &output) {
         // Otherwise, a scheduled job that uses a new name each time would fill the disk with
         // partial files.
         remove_partial(target);
     }
+
     let (_, BackupTrailer { entries }) = match result {
         // Other commands treat a closed pipe as success, but here it truncates the backup.
         Err(CommandError::Output(source)) => {
@@ -72,6 +76,7 @@ pub(crate) async fn run(args: BackupArgs, client: &Client, cli_output: &CliOutpu
         }
         result => result?,
     };
+
     let destination = output.map_or_else(String::new, |file| format!(" in {}", file.display()));
     print_stderr(format_args!("{entries} entries backed up{destination}"));
     Ok(())

@@ -170,10 +170,43 @@ fn parse_language(text: &str) -> Result<TextLanguage, serde_json::Error> {
 }
 
 impl CreateArgs {
+    async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+        let name = &self.name;
+        let existing = match client.get_collection(name).await {
+            Ok(info) => Some(info),
+            Err(error) if error.is(ProblemCode::CollectionNotFound) => None,
+            Err(error) => return Err(error.into()),
+        };
+
+        // A collection that is being dropped may be gone by now, and its successor must not
+        // inherit its settings.
+        // A new collection starts from `memory_entries()`, which has the API's defaults.
+        let base = match existing.filter(|existing| existing.state != CollectionState::Dropping) {
+            Some(existing) => existing.settings,
+            None if self.dimensions.is_some() || self.no_vectors => CollectionSettings::memory_entries(),
+            None => {
+                let message =
+                    format!("collection {name} does not exist: pass --dimensions N or --no-vectors to create it");
+                return Err(CommandError::Usage(message));
+            }
+        };
+
+        let response = client.put(&path::collection(name, ""), &self.merge_settings(&base)).await?;
+        output.print_response(&response, |info: CollectionInfo| {
+            format!("collection {} is {}", info.name, wire_name(&info.state))
+        })
+    }
+
     /// Applies the given options on top of `base`. The API replaces all settings at once, so the
     /// result must be complete.
     fn merge_settings(&self, base: &CollectionSettings) -> CollectionSettings {
         let schedule = self.reindex_schedule.as_ref().or(base.index.reindex_schedule.as_ref());
+        let index = IndexSettings {
+            profile: self.index_profile.unwrap_or(base.index.profile),
+            kind: self.index_kind.unwrap_or(base.index.kind),
+            reindex_schedule: schedule.filter(|schedule| !schedule.is_empty()).cloned(),
+        };
+
         let text_index = match self.text_index {
             Some(language) => {
                 let current = base.text_index.clone().unwrap_or_default();
@@ -185,22 +218,20 @@ impl CreateArgs {
             }
             None => base.text_index.clone().filter(|_| !self.no_text_index),
         };
+
         let base_quota = base.namespace_quota.unwrap_or_default();
         let quota = NamespaceQuota {
             entries: self.namespace_quota_entries.map_or(base_quota.entries, NonZeroU64::new),
             bytes: self.namespace_quota_bytes.map_or(base_quota.bytes, NonZeroU64::new),
         };
+
         CollectionSettings {
             dimensions: if self.no_vectors { None } else { self.dimensions.or(base.dimensions) },
             metric: self.metric.unwrap_or(base.metric),
             vector_type: self.vector_type.unwrap_or(base.vector_type),
             distribution: self.distribution.unwrap_or(base.distribution),
             durability: self.durability.unwrap_or(base.durability),
-            index: IndexSettings {
-                profile: self.index_profile.unwrap_or(base.index.profile),
-                kind: self.index_kind.unwrap_or(base.index.kind),
-                reindex_schedule: schedule.filter(|schedule| !schedule.is_empty()).cloned(),
-            },
+            index,
             text_index,
             embedder: self.embedder.as_ref().or(base.embedder.as_ref()).filter(|_| !self.no_embedder).cloned(),
             ttl_seconds: self.ttl_seconds.or(base.ttl_seconds).filter(|seconds| *seconds > 0),
@@ -213,31 +244,7 @@ impl CollectionCommand {
     /// Runs the subcommand.
     pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
         match self {
-            Self::Create(args) => {
-                let existing = match client.get_collection(&args.name).await {
-                    Ok(info) => Some(info),
-                    Err(error) if error.is(ProblemCode::CollectionNotFound) => None,
-                    Err(error) => return Err(error.into()),
-                };
-                // A collection that is being dropped may be gone by now, and its successor must not
-                // inherit its settings.
-                // A new collection starts from `memory_entries()`, which has the API's defaults.
-                let base = match existing.filter(|existing| existing.state != CollectionState::Dropping) {
-                    Some(existing) => existing.settings,
-                    None if args.dimensions.is_some() || args.no_vectors => CollectionSettings::memory_entries(),
-                    None => {
-                        let name = &args.name;
-                        let message = format!(
-                            "collection {name} does not exist: pass --dimensions N or --no-vectors to create it"
-                        );
-                        return Err(CommandError::Usage(message));
-                    }
-                };
-                let response = client.put(&path::collection(&args.name, ""), &args.merge_settings(&base)).await?;
-                output.print_response(&response, |info: CollectionInfo| {
-                    format!("collection {} is {}", info.name, wire_name(&info.state))
-                })
-            }
+            Self::Create(args) => args.run(client, output).await,
             Self::List => {
                 let response = client.get("/v1/collections").await?;
                 output.print_response(&response, |list: CollectionList| format_collections(&list.collections))
@@ -252,13 +259,15 @@ impl CollectionCommand {
                     index_status::wait(client, &name).await?;
                     response = client.get(&path::collection(&name, "")).await?;
                 }
+
                 output.print_response(&response, |info| {
                     format!("index of collection {name}: {}", index_status::describe(&info))
                 })
             }
             Self::Drop { name, confirmation } => {
-                confirmation
-                    .prompt_on_terminal(&format!("Drop collection {name} and permanently delete all its entries?"))?;
+                let question = format!("Drop collection {name} and permanently delete all its entries?");
+                confirmation.prompt_on_terminal(&question)?;
+
                 let response = client.delete(&path::collection(&name, "")).await?;
                 output.print_response(&response, |deletion: DropCollectionResponse| {
                     let outcome = if deletion.dropped { "was dropped" } else { "does not exist" };
@@ -287,6 +296,7 @@ fn format_collections(collections: &[CollectionInfo]) -> String {
             index_status::describe(info),
         ]
     });
+
     format_table(
         &[
             "NAME",
@@ -324,6 +334,7 @@ fn format_details(info: &CollectionInfo) -> String {
         or_dash(status.indexed_entries),
         or_dash(status.bytes.map(format_bytes)),
     );
+
     if let Some(schedule) = &info.settings.index.reindex_schedule {
         text.push_str(&format!("\nreindex schedule  {schedule}"));
     }
@@ -345,6 +356,7 @@ fn format_details(info: &CollectionInfo) -> String {
         let size = or_dash(bytes.map(|bytes| format_bytes(bytes.get())));
         text.push_str(&format!("\nnamespace quota   entries {}, size {size}", or_dash(entries)));
     }
+
     text
 }
 

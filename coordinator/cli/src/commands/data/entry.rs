@@ -103,7 +103,11 @@ pub(crate) struct GetArgs {
 
 fn parse_metadata(text: &str) -> Result<Metadata, String> {
     let PlainJson(metadata) = serde_json::from_str(text).map_err(|error| error.to_string())?;
-    exact_number::is_exact_object(text.as_bytes()).then_some(metadata).ok_or_else(|| INEXACT_NUMBER.to_owned())
+    if !exact_number::is_exact_object(text.as_bytes()) {
+        return Err(INEXACT_NUMBER.to_owned());
+    }
+
+    Ok(metadata)
 }
 
 /// Writes one entry, and retries once if the outcome is unknown.
@@ -114,17 +118,15 @@ pub(crate) async fn put(args: PutArgs, client: &Client, output: &CliOutput) -> R
             "--value-file and --vector-file cannot both read from standard input".to_owned(),
         ));
     }
+
     let value = match args.value_file {
         Some(file) => Some(read_text(&file)?),
         None => args.value,
     };
-    let body = EntryBody {
-        value,
-        vector: if args.no_vector { Some(None) } else { args.vector.read(args.vector_row)?.map(Some) },
-        metadata: args.metadata.unwrap_or_default(),
-        tags: args.tag,
-        ttl_seconds: args.ttl,
-    };
+    let vector = if args.no_vector { Some(None) } else { args.vector.read(args.vector_row)?.map(Some) };
+    let body =
+        EntryBody { value, vector, metadata: args.metadata.unwrap_or_default(), tags: args.tag, ttl_seconds: args.ttl };
+
     // The idempotency key makes the retry below safe.
     let mut headers = vec![("idempotency-key", format!("{:032x}", rand::random::<u128>()))];
     if let Some(etag) = args.if_match {
@@ -133,12 +135,17 @@ pub(crate) async fn put(args: PutArgs, client: &Client, output: &CliOutput) -> R
     if args.if_absent {
         headers.push(("if-none-match", "*".to_owned()));
     }
+
     let request_path = path::entry(&args.collection.collection, &args.namespace, &args.key);
     let may_embed = body.value.is_some() && body.vector.is_none();
     let send = || {
-        let request = connection::request(client, Method::PUT, &request_path, may_embed).json(&body);
-        headers.iter().fold(request, |request, (name, value)| request.header(name, value)).send()
+        let mut request = connection::request(client, Method::PUT, &request_path, may_embed).json(&body);
+        for (name, value) in &headers {
+            request = request.header(name, value);
+        }
+        request.send()
     };
+
     let response = match send().await {
         Err(first_error) if first_error.is_outcome_unknown() => match send().await {
             // The retry was inconclusive, so the first attempt may still have been applied.
@@ -147,10 +154,15 @@ pub(crate) async fn put(args: PutArgs, client: &Client, output: &CliOutput) -> R
         },
         response => response?,
     };
+
     if output.json {
         return output.print_line(response.text().trim_end());
     }
-    let response: WriteResponse = response.json()?;
+    report_write(&response.json()?, output)
+}
+
+/// Prints the result of a write. Fails if the entry was not written.
+fn report_write(response: &WriteResponse, output: &CliOutput) -> Result<(), CommandError> {
     for result in &response.results {
         let status = match result.status {
             WriteStatus::Created => "created",
@@ -166,6 +178,7 @@ pub(crate) async fn put(args: PutArgs, client: &Client, output: &CliOutput) -> R
             (None, None) => output.print_line(format_args!("{status}: {}", result.key))?,
         }
     }
+
     if response.failed > 0 {
         return Err(CommandError::Failed("the entry was not written".to_owned()));
     }
@@ -178,6 +191,7 @@ pub(crate) async fn get(args: GetArgs, client: &Client, output: &CliOutput) -> R
     let request_path = path::collection(&args.collection.collection, "/entries/get");
     let response = client.post(&request_path, &GetEntriesRequest { ids, include: args.include }).await?;
     let list: EntryList = response.json()?;
+
     if output.json {
         output.print_line(response.text().trim_end())?;
     } else {
@@ -188,16 +202,14 @@ pub(crate) async fn get(args: GetArgs, client: &Client, output: &CliOutput) -> R
             output.print_untrusted(&format_entry(entry))?;
         }
     }
-    let missing: Vec<&str> = args
-        .keys
-        .iter()
-        .map(EntryKey::as_str)
-        .filter(|key| !list.entries.iter().any(|entry| entry.key == *key))
-        .collect();
-    if missing.is_empty() {
-        return Ok(());
+
+    let is_missing = |key: &&str| !list.entries.iter().any(|entry| entry.key == *key);
+    let missing: Vec<&str> = args.keys.iter().map(EntryKey::as_str).filter(is_missing).collect();
+    if !missing.is_empty() {
+        return Err(CommandError::Failed(format!("namespace {} has no entry {}", args.namespace, missing.join(", "))));
     }
-    Err(CommandError::Failed(format!("namespace {} has no entry {}", args.namespace, missing.join(", "))))
+
+    Ok(())
 }
 
 fn format_entry(entry: &Entry) -> String {
@@ -209,6 +221,7 @@ fn format_entry(entry: &Entry) -> String {
         format!("created    {}", entry.created_at),
         format!("updated    {}", entry.updated_at),
     ];
+
     if let Some(expires_at) = &entry.expires_at {
         lines.push(format!("expires    {expires_at}"));
     }
@@ -230,6 +243,7 @@ fn format_entry(entry: &Entry) -> String {
             vector.dimensions()
         ));
     }
+
     lines.join("\n")
 }
 
@@ -240,6 +254,7 @@ fn read_text(path: &Path) -> Result<String, CommandError> {
         std::io::stdin().read_to_string(&mut text).map_err(read_error)?;
         return Ok(text);
     }
+
     std::fs::read_to_string(path).map_err(read_error)
 }
 

@@ -67,6 +67,7 @@ pub(crate) async fn run(args: ExportArgs, client: &Client, _output: &CliOutput) 
     if format == ExportFormat::Parquet && output.is_none() && std::io::stdout().is_terminal() {
         return Err(CommandError::Usage("Parquet is a binary format: pass --output FILE".to_owned()));
     }
+
     let query = path::query(&[("namespace", args.namespace.map(String::from))]);
     let request_path = path::collection(&args.collection.collection, &format!("/export{query}"));
     let result = tokio::select! {
@@ -74,26 +75,30 @@ pub(crate) async fn run(args: ExportArgs, client: &Client, _output: &CliOutput) 
         // A signal needs handling only if there is a partial file to remove.
         error = wait_for_shutdown("export"), if output.is_some() => Err(error),
     };
-    // Keep the partial file if the coordinator failed, because its entries may be useful. Remove it
-    // after a write error, which may mean that the disk is full, and if it is Parquet, which is
-    // unreadable without its footer.
+
     if let (Err(error), Some(target)) = (&result, &output) {
-        let has_data =
-            format == ExportFormat::Jsonl && std::fs::metadata(partial_path(target)).is_ok_and(|file| file.len() > 0);
-        if !has_data || matches!(error, CommandError::Interrupted(_) | CommandError::File { .. }) {
-            remove_partial(target);
-        } else if matches!(error, CommandError::Request(Error::ConnectionLost { .. } | Error::Api(_))) {
-            print_stderr(format_args!(
-                "the entries received before the error are in {}",
-                partial_path(target).display()
-            ));
-        }
+        keep_or_remove_partial(target, format, error);
     }
+
     let (lines, ()) = result?;
     if let Some(target) = output {
         print_stderr(format_args!("{lines} entries exported to {}", target.display()));
     }
     Ok(())
+}
+
+/// Keeps the partial file of a failed export if the coordinator failed, because its entries may be
+/// useful. Removes it after a write error, which may mean that the disk is full, and if it is
+/// Parquet, which is unreadable without its footer.
+fn keep_or_remove_partial(target: &Path, format: ExportFormat, error: &CommandError) {
+    let partial = partial_path(target);
+    let has_data = format == ExportFormat::Jsonl && std::fs::metadata(&partial).is_ok_and(|file| file.len() > 0);
+
+    if !has_data || matches!(error, CommandError::Interrupted(_) | CommandError::File { .. }) {
+        remove_partial(target);
+    } else if matches!(error, CommandError::Request(Error::ConnectionLost { .. } | Error::Api(_))) {
+        print_stderr(format_args!("the entries received before the error are in {}", partial.display()));
+    }
 }
 
 /// Returns the file to write, or `None` for standard output.
@@ -143,6 +148,7 @@ async fn download_as<T>(
         }
         return copy_lines(client, request_path, &mut std::io::stdout().lock(), CommandError::Output, end_check).await;
     };
+
     // The final rename would replace a symlink, device or FIFO instead of writing to it.
     let existing = std::fs::symlink_metadata(target).ok();
     if existing.as_ref().is_some_and(|metadata| !metadata.is_file()) {
@@ -152,27 +158,28 @@ async fn download_as<T>(
         );
         return Err(CommandError::Usage(message));
     }
+
     let partial = partial_path(target);
     let write_error = |source| CommandError::File { operation: "write", path: partial.clone(), source };
     let mut file = BufWriter::new(open_exclusive(&partial, existing.as_ref())?);
-    let copied = match target.extension().is_some_and(|extension| extension == "gz") {
-        _ if format == ExportFormat::Parquet => {
-            copy_as_parquet(client, request_path, &mut file, write_error, end_check).await?
-        }
-        true => {
-            let mut encoder = GzEncoder::new(&mut file, Compression::fast());
-            let copied = copy_lines(client, request_path, &mut encoder, write_error, end_check).await?;
-            encoder.finish().map_err(write_error)?;
-            copied
-        }
-        false => copy_lines(client, request_path, &mut file, write_error, end_check).await?,
+    let copied = if format == ExportFormat::Parquet {
+        copy_as_parquet(client, request_path, &mut file, write_error, end_check).await?
+    } else if target.extension().is_some_and(|extension| extension == "gz") {
+        let mut encoder = GzEncoder::new(&mut file, Compression::fast());
+        let copied = copy_lines(client, request_path, &mut encoder, write_error, end_check).await?;
+        encoder.finish().map_err(write_error)?;
+        copied
+    } else {
+        copy_lines(client, request_path, &mut file, write_error, end_check).await?
     };
+
     // Keep the file open, and thus locked, until after the rename, so that no other process can
     // truncate it.
     let file = file.into_inner().map_err(|error| write_error(error.into_error()))?;
     file.sync_all().map_err(write_error)?;
     let renamed = rename_durably(&partial, target);
     renamed.map_err(|source| CommandError::File { operation: "write", path: target.to_owned(), source })?;
+
     Ok(copied)
 }
 
@@ -200,31 +207,37 @@ async fn copy_lines<T>(
     end_check: impl Fn(&[u8]) -> Option<T>,
 ) -> Result<(u64, T), CommandError> {
     let mut response = client.request(Method::GET, request_path).stream().await?;
+
     // Hold back the latest line, because the last one may be an error report instead of data.
     let mut pending = Vec::new();
     let mut lines = 0;
     while let Some(data) = response.chunk().await? {
         pending.extend_from_slice(&data);
+
         let search_end = pending.len().saturating_sub(1);
         let last_line_start =
             pending[..search_end].iter().rposition(|byte| *byte == b'\n').map_or(0, |newline| newline + 1);
-        lines += pending[..last_line_start].iter().filter(|byte| **byte == b'\n').count() as u64;
-        writer.write_all(&pending[..last_line_start]).map_err(&write_error)?;
+        let earlier_lines = &pending[..last_line_start];
+        lines += earlier_lines.iter().filter(|byte| **byte == b'\n').count() as u64;
+        writer.write_all(earlier_lines).map_err(&write_error)?;
         pending.drain(..last_line_start);
+
         // The next chunk may always be ready. Yield so that the caller's `select!` can notice a
         // signal.
         tokio::task::yield_now().await;
     }
+
     if let Ok(ErrorTrailer { problem }) = serde_json::from_slice(&pending) {
         writer.flush().map_err(write_error)?;
         let problem = ApiError::parse(problem.get()).map_err(|source| CommandError::invalid_line(client, source))?;
         return Err(CommandError::Request(problem.into()));
     }
+
     writer.write_all(&pending).map_err(&write_error)?;
     writer.flush().map_err(write_error)?;
-    let end_check =
-        end_check(&pending).ok_or_else(|| CommandError::invalid_stream(client, "the response is truncated"))?;
-    Ok((lines + u64::from(!pending.is_empty()), end_check))
+
+    let end = end_check(&pending).ok_or_else(|| CommandError::invalid_stream(client, "the response is truncated"))?;
+    Ok((lines + u64::from(!pending.is_empty()), end))
 }
 
 /// The last line of a stream that failed partway through.
@@ -248,7 +261,9 @@ fn open_exclusive(path: &Path, replaced: Option<&Metadata>) -> Result<File, Comm
     let mut options = File::options();
     // The path is predictable, so following a planted symlink could truncate an unrelated file.
     options.write(true).create(true).truncate(false).custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
-    let file = options.mode(if replaced.is_some() { 0o600 } else { 0o666 }).open(path).map_err(write_error)?;
+    options.mode(if replaced.is_some() { 0o600 } else { 0o666 });
+    let file = options.open(path).map_err(write_error)?;
+
     let inode = file.metadata().map_err(write_error)?.ino();
     let is_ours = match file.try_lock() {
         // The previous lock holder may have renamed the file since we opened it. Lock errors are
@@ -261,6 +276,7 @@ fn open_exclusive(path: &Path, replaced: Option<&Metadata>) -> Result<File, Comm
             format!("another process is writing {}: wait for it to finish, or choose another file", path.display());
         return Err(CommandError::Failed(message));
     }
+
     file.set_len(0).map_err(write_error)?;
     if let Some(replaced) = replaced {
         // If the group cannot be preserved, do not grant its permissions to a different group.
@@ -268,6 +284,7 @@ fn open_exclusive(path: &Path, replaced: Option<&Metadata>) -> Result<File, Comm
         // Some file systems do not support permissions.
         let _ = file.set_permissions(Permissions::from_mode(replaced.mode() & mode_mask | 0o600));
     }
+
     Ok(file)
 }
 

@@ -67,25 +67,29 @@ impl<W: Write + Send> ParquetEncoder<W> {
         let lines = serde_json::Deserializer::from_slice(&self.pending).into_iter::<ExportedEntry>();
         let entries = lines.collect::<Result<Vec<_>, _>>()?;
         self.pending.clear();
+
         if entries.is_empty() { Ok(()) } else { self.write_row_group(&entries).map_err(io::Error::other) }
     }
 
     fn write_row_group(&mut self, entries: &[ExportedEntry]) -> Result<(), ParquetError> {
         let mut created_at = Vec::new();
         for entry in entries {
-            let time = entry.created_at.parse::<Timestamp>();
-            created_at.push(Some(time.map_err(|error| ParquetError::General(error.to_string()))?.as_microsecond()));
+            let time =
+                entry.created_at.parse::<Timestamp>().map_err(|error| ParquetError::General(error.to_string()))?;
+            created_at.push(Some(time.as_microsecond()));
         }
+
         let text = |text: &str| ByteArray::from(text);
         let rows = || entries.iter();
+        let metadata = rows().map(|row| row.metadata.as_ref().map(|json| text(json.get())));
+        let tags = rows().map(|row| row.tags.as_ref().map(|tags| tags.iter().map(|tag| text(tag)).collect::<Vec<_>>()));
+
         let mut group = self.writer.next_row_group()?;
         write_scalars::<ByteArrayType, W>(&mut group, rows().map(|row| Some(text(&row.namespace))))?;
         write_scalars::<ByteArrayType, W>(&mut group, rows().map(|row| Some(text(&row.key))))?;
         write_scalars::<ByteArrayType, W>(&mut group, rows().map(|row| row.value.as_deref().map(text)))?;
         write_lists::<FloatType, W>(&mut group, rows().map(|row| row.vector.clone()))?;
-        let metadata = rows().map(|row| row.metadata.as_ref().map(|json| text(json.get())));
         write_scalars::<ByteArrayType, W>(&mut group, metadata)?;
-        let tags = rows().map(|row| row.tags.as_ref().map(|tags| tags.iter().map(|tag| text(tag)).collect::<Vec<_>>()));
         write_lists::<ByteArrayType, W>(&mut group, tags)?;
         write_scalars::<Int64Type, W>(&mut group, rows().map(|row| row.ttl_seconds))?;
         write_scalars::<Int64Type, W>(&mut group, created_at.into_iter())?;
@@ -118,6 +122,7 @@ fn write_scalars<T: DataType, W: Write + Send>(
         definitions.push(i16::from(cell.is_some()));
         values.extend(cell);
     }
+
     write_column::<T, W>(group, &values, &definitions, None)
 }
 
@@ -142,6 +147,7 @@ fn write_lists<T: DataType, W: Write + Send>(
             }
         }
     }
+
     write_column::<T, W>(group, &values, &definitions, Some(repetitions.as_slice()))
 }
 

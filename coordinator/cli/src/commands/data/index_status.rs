@@ -23,6 +23,7 @@ pub(crate) async fn wait(client: &Client, collection: &CollectionName) -> Result
     if let Ok(style) = ProgressStyle::with_template("{bar:40} {human_pos}/{human_len} entries indexed, {elapsed}") {
         bar.set_style(style);
     }
+
     let result = poll_until_ready(client, collection, &bar, UNAVAILABLE_TIMEOUT).await;
     bar.finish_and_clear();
     result
@@ -38,6 +39,7 @@ async fn poll_until_ready(
     loop {
         let info: CollectionInfo = get_with_retry(client, &path::collection(collection, "")).await?.json()?;
         let status = worst_status(&info);
+
         match status.state {
             IndexState::Ready => return Ok(()),
             IndexState::Building => available_at = Instant::now(),
@@ -47,6 +49,7 @@ async fn poll_until_ready(
                 return Err(CommandError::Failed(message));
             }
         }
+
         if let Some((indexed, entries)) = status.indexed_entries.zip(info.entries) {
             bar.set_length(entries);
             bar.set_position(indexed.min(entries));
@@ -87,9 +90,11 @@ pub(crate) fn describe(info: &CollectionInfo) -> String {
 }
 
 fn describe_status(status: IndexStatus, entries: Option<u64>) -> String {
-    let indexed = status.indexed_entries.zip(entries);
-    let percent =
-        indexed.filter(|(indexed, entries)| indexed < entries).map(|(indexed, entries)| 100 * indexed / entries);
+    let percent = match (status.indexed_entries, entries) {
+        (Some(indexed), Some(entries)) if indexed < entries => Some(100 * indexed / entries),
+        _ => None,
+    };
+
     match (status.state, percent) {
         (IndexState::Ready, _) => "ready".to_owned(),
         (IndexState::Building, Some(percent)) => format!("building ({percent} %)"),
@@ -104,7 +109,7 @@ pub(crate) fn status_lines(collections: &[CollectionInfo], builds: &[HnswBuild])
     let with_vector_index = collections.iter().filter(|info| info.settings.index_kind() != IndexKind::None);
     let text_indexes = collections.iter().filter_map(|info| info.text_index_status);
     let indexed: Vec<_> = with_vector_index.map(|info| info.index_status).chain(text_indexes).collect();
-    let pending = collections.iter().filter(|info| worst_status(info).state != IndexState::Ready);
+
     // A row that is in both indexes of its collection counts once.
     let rows = |info: &CollectionInfo| {
         info.index_status.indexed_entries.max(info.text_index_status.and_then(|text| text.indexed_entries))
@@ -112,10 +117,16 @@ pub(crate) fn status_lines(collections: &[CollectionInfo], builds: &[HnswBuild])
     let entries: u64 = collections.iter().filter_map(rows).sum();
     let size: u64 = indexed.iter().filter_map(|status| status.bytes).sum();
     let ready = indexed.iter().filter(|status| status.state == IndexState::Ready).count();
+
     let mut lines =
         vec![format!("{ready} of {} ready, {}, {}", indexed.len(), pluralize(entries, "row"), format_bytes(size))];
-    lines.extend(pending.map(|info| format!("{}: {}", info.name, describe(info))));
+    for info in collections {
+        if worst_status(info).state != IndexState::Ready {
+            lines.push(format!("{}: {}", info.name, describe(info)));
+        }
+    }
     lines.extend(builds.iter().filter_map(describe_build));
+
     lines
 }
 
@@ -132,6 +143,7 @@ fn describe_build(build: &HnswBuild) -> Option<String> {
             format!("{phase} (pid {}, {age}, application {:?})", blocker.pid, blocker.application)
         }
     };
+
     Some(format!("index build of {table}: {state}"))
 }
 

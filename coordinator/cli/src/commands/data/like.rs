@@ -9,6 +9,7 @@ pub(crate) fn parse(text: &str) -> Result<EntryId, String> {
     let Some((namespace, key)) = text.split_once(':') else {
         return Err("expected NAMESPACE:KEY".to_owned());
     };
+
     Ok(EntryId {
         namespace: Namespace::parse(namespace).map_err(|error| error.to_string())?,
         key: EntryKey::parse(key).map_err(|error| error.to_string())?,

@@ -96,6 +96,7 @@ impl NamespaceCommand {
                     "Permanently delete all entries of namespace {} from collection {}?",
                     args.namespace, args.collection.collection
                 ))?;
+
                 let response = client.delete(&path::namespace(&args.collection.collection, &args.namespace)).await?;
                 output.print_response(&response, |deleted: DeleteResponse| {
                     let noun = if deleted.deleted == 1 { "entry" } else { "entries" };
@@ -111,6 +112,7 @@ async fn list(args: ListNamespacesArgs, client: &Client, output: &CliOutput) -> 
     let mut cursor = args.cursor;
     let mut total = 0_u64;
     let mut rows = Vec::new();
+
     loop {
         let page_size = remaining.map_or(limits::MAX_PAGE_ENTRIES, |remaining| remaining.min(limits::MAX_PAGE_ENTRIES));
         let query = path::query(&[
@@ -119,11 +121,12 @@ async fn list(args: ListNamespacesArgs, client: &Client, output: &CliOutput) -> 
             ("cursor", cursor.clone()),
             ("counts", (!args.no_counts).then(|| "true".to_owned())),
         ]);
-        let response =
-            client.get(&path::collection(&args.collection.collection, &format!("/namespaces{query}"))).await?;
+        let request_path = path::collection(&args.collection.collection, &format!("/namespaces{query}"));
+        let response = client.get(&request_path).await?;
         if output.json {
             return output.print_line(response.text().trim_end());
         }
+
         let page: NamespacePage = response.json()?;
         for namespace in &page.namespaces {
             match &page.counts {
@@ -131,6 +134,7 @@ async fn list(args: ListNamespacesArgs, client: &Client, output: &CliOutput) -> 
                 None => output.print_line_strict(namespace)?,
             }
         }
+
         let received = page.namespaces.len() as u32;
         total += u64::from(received);
         remaining = remaining.map(|remaining| remaining.saturating_sub(received));
@@ -141,9 +145,11 @@ async fn list(args: ListNamespacesArgs, client: &Client, output: &CliOutput) -> 
             break;
         }
     }
+
     if !rows.is_empty() {
         output.print_line_strict(format_table(&["NAMESPACE", "ENTRIES>"], rows))?;
     }
+
     let more = if cursor.is_some() && remaining == Some(0) { "; more exist, so raise or omit --limit" } else { "" };
     print_stderr(format_args!("{}{more}", pluralize(total, "namespace")));
     Ok(())
@@ -161,6 +167,7 @@ async fn show(args: &NamespaceArgs, client: &Client, output: &CliOutput) -> Resu
         } else {
             row.extend([or_dash(info.shard), info.group, info.schema]);
         }
+
         header.push("ENTRIES>");
         row.push(or_dash(info.count));
         format_table(&header, [row])
@@ -169,8 +176,9 @@ async fn show(args: &NamespaceArgs, client: &Client, output: &CliOutput) -> Resu
 
 /// Prints each shard of a namespace with its group and schema.
 async fn locate(args: &NamespaceArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
-    let info: NamespaceInfo =
-        client.get(&path::namespace(&args.collection.collection, &args.namespace)).await?.json()?;
+    let request_path = path::namespace(&args.collection.collection, &args.namespace);
+    let info: NamespaceInfo = client.get(&request_path).await?.json()?;
+
     // The response describes only the first shard.
     let mut places = vec![(info.shard, Some(info.group), Some(info.schema))];
     if info.shards.len() > 1 {
@@ -181,11 +189,12 @@ async fn locate(args: &NamespaceArgs, client: &Client, output: &CliOutput) -> Re
                 Vec::new()
             }
         };
-        places.extend(info.shards.iter().skip(1).map(|id| {
+        for id in info.shards.iter().skip(1) {
             let found = listed.iter().find(|shard| shard.shard == *id);
-            (Some(*id), found.map(|shard| shard.group.clone()), found.map(|shard| shard.schema.clone()))
-        }));
+            places.push((Some(*id), found.map(|shard| shard.group.clone()), found.map(|shard| shard.schema.clone())));
+        }
     }
+
     if output.json {
         // A reference collection has no shards.
         let shards: Vec<serde_json::Value> = places
@@ -195,6 +204,7 @@ async fn locate(args: &NamespaceArgs, client: &Client, output: &CliOutput) -> Re
             .collect();
         return output.print_line(json!({"namespace": args.namespace, "shards": shards}));
     }
+
     let rows = places
         .into_iter()
         .map(|(shard, group, schema)| [args.namespace.to_string(), or_dash(shard), or_dash(group), or_dash(schema)]);

@@ -39,8 +39,12 @@ pub(super) struct QueryText {
 impl QueryText {
     /// Returns the request's `fusion`, or `None` if neither of its options was given.
     pub(super) fn fusion(&self) -> Option<Fusion> {
+        if self.fusion.is_none() && self.vector_weight.is_none() {
+            return None;
+        }
+
         let default = Fusion::default();
-        (self.fusion.is_some() || self.vector_weight.is_some()).then(|| Fusion {
+        Some(Fusion {
             method: self.fusion.unwrap_or(default.method),
             vector_weight: self.vector_weight.unwrap_or(default.vector_weight),
         })
@@ -63,6 +67,7 @@ impl QueryText {
         if has_vector || self.fusion().is_some() {
             return Ok(SearchMode::Hybrid);
         }
+
         // If `collection` is an alias, `name` is its target.
         let info = client.get_collection(collection).await?;
         let name = &info.name;
@@ -73,6 +78,7 @@ impl QueryText {
             print_stderr(format_args!("collection {name} has no embedder, so this is a keyword search"));
             return Ok(SearchMode::Keyword);
         }
+
         Err(CommandError::Failed(format!(
             "collection {name} has neither an embedder nor a text index; to search it by keyword, run: atoll \
              collection create {name} --text-index"

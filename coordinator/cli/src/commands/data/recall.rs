@@ -81,10 +81,12 @@ pub(crate) async fn run(args: RecallArgs, client: &Client, output: &CliOutput) -
         let response = client.get(&request_path).await?;
         return output.print_response(&response, |estimates: RecallEstimateList| format_estimates(&estimates));
     }
+
     let response = client.post(&request_path, &args.into_request()).await?;
     if output.json {
         return output.print_line(response.text().trim_end());
     }
+
     let response: RecallResponse = response.json()?;
     output.print_line(format_profiles(&response))?;
     let RecallResponse { sampled, recent_queries, k, took_ms, .. } = response;
@@ -109,6 +111,7 @@ fn format_profiles(response: &RecallResponse) -> String {
             ms(result.exact_p50_ms),
         ]
     });
+
     format_table(&["PROFILE", "RECALL>", "WORST>", "EF>", "P50 MS>", "P95 MS>", "EXACT P50 MS>"], rows)
 }
 
@@ -116,6 +119,7 @@ fn format_estimates(list: &RecallEstimateList) -> String {
     if list.estimates.is_empty() {
         return "no live search has been sampled yet; search.recheck_share sets the rate".to_owned();
     }
+
     let rows = list.estimates.iter().map(|estimate| {
         [
             estimate.profile.as_str().to_owned(),
@@ -126,6 +130,7 @@ fn format_estimates(list: &RecallEstimateList) -> String {
             if estimate.below_target { "below target" } else { "ok" }.to_owned(),
         ]
     });
+
     format_table(&["PROFILE", "FILTER", "RECALL>", "TARGET>", "SAMPLES>", "STATE"], rows)
 }
 

@@ -14,6 +14,7 @@ use atoll_proto::api::key_scope::NamespacePattern;
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::{CollectionName, CollectionSettings};
 use bytes::Bytes;
+use indicatif::ProgressBar;
 use serde::Deserialize;
 use std::fs::File;
 use std::io::{self, BufRead};
@@ -72,14 +73,17 @@ pub(crate) struct RestoreArgs {
 
 /// Validates the backup, then restores the selected collections and namespaces.
 pub(crate) async fn run(args: RestoreArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
-    if args.file == Path::new("-") || std::fs::metadata(&args.file).is_ok_and(|file| file.file_type().is_fifo()) {
+    let is_pipe =
+        args.file == Path::new("-") || std::fs::metadata(&args.file).is_ok_and(|file| file.file_type().is_fifo());
+    if is_pipe {
         let message = "cannot restore from a pipe, because the backup is read twice: save it to a file first";
         return Err(CommandError::Usage(message.to_owned()));
     }
+
     let read_error = |source| CommandError::File { operation: "read", path: args.file.clone(), source };
     let open = || BackupReader::open(&args.file, &args.namespaces).map_err(read_error);
     let mut first_pass = open()?;
-    let mut selected = first_pass.validate()?;
+    let collections = first_pass.validate()?;
     if let Some(line) = first_pass.first_corrupt_line {
         let message = format!("line {line} of {} is corrupt, so its entry cannot be restored", args.file.display());
         if args.check {
@@ -87,21 +91,8 @@ pub(crate) async fn run(args: RestoreArgs, client: &Client, output: &CliOutput) 
         }
         print_stderr(format_args!("warning: {message}"));
     }
-    if let Some(missing) =
-        args.collections.iter().find(|name| selected.iter().all(|(candidate, _)| candidate.name != **name))
-    {
-        return Err(CommandError::Usage(format!("{} does not contain collection {missing}", args.file.display())));
-    }
-    selected.retain(|(candidate, _)| args.collections.is_empty() || args.collections.contains(&candidate.name));
-    if !args.namespaces.is_empty() {
-        // Skip collections without matching entries. They may have been dropped since the backup,
-        // and restoring one namespace must not recreate them.
-        selected.retain(|(_, entries)| *entries > 0);
-        if selected.is_empty() {
-            let message = format!("{} contains no entries that match --namespace", args.file.display());
-            return Err(CommandError::Usage(message));
-        }
-    }
+
+    let selected = select_collections(&args, collections)?;
     if args.credentials && first_pass.catalog.credentials.is_none() {
         return Err(CommandError::Usage(format!("{} was taken without --credentials", args.file.display())));
     }
@@ -116,52 +107,101 @@ pub(crate) async fn run(args: RestoreArgs, client: &Client, output: &CliOutput) 
     catalog.restore_namespaces().await?;
 
     let bar = progress_bar(Some(selected.iter().map(|(_, entries)| entries).sum()));
-    let mut backup = open()?;
-    let mut processed = 0;
-    let mut rejected = 0;
-    while let Some(mut collection) = backup.next_collection()? {
-        if selected.iter().all(|(candidate, _)| candidate.name != collection.name) {
-            continue;
-        }
-        collection.settings.embedder.take_if(|_| args.no_embedder);
-        let step = collection.settings.embedder.as_ref().map(|name| {
-            format!("add [embedders.{name}] to every coordinator's configuration, or restore with --no-embedder")
-        });
-        let outcome = ensure_collection(client, &collection).await;
-        outcome.map_err(|error| error.with_next_step(ProblemCode::ValidationFailed, step))?;
-        let request_path = path::collection(&collection.name, "/restore");
-        let progress = |line: &ImportProgress| bar.set_position(processed + line.written + line.failed);
-        let (summary, input) =
-            upload_to(client, &request_path, None, processed - rejected, backup, BackupReader::next_chunk, progress)
-                .await?;
-        let written = summary.written;
-        let failed = summary.failed;
-        let name = &collection.name;
-        if let Some(problem) = summary.problem {
-            let message = format!("the restore stopped after {written} entries of {name}: {problem}; run it again");
-            return Err(CommandError::Failed(message));
-        }
-        if let Some(failure) = summary.first_failures.unwrap_or_default().first() {
-            rejected += failed;
-            let reason = format_rejection(&failure.problem);
-            print_stderr(format_args!("{failed} entries of {name} were rejected; first error: {reason}"));
-        }
-        processed += written + failed;
-        backup = input.ok_or_else(|| CommandError::invalid_stream(client, "the restore ended early"))?;
-    }
+    let (backup, rejected) = upload_collections(open()?, &selected, args.no_embedder, client, &bar).await?;
     bar.finish_and_clear();
     if !matches!(backup.control_line, Some(BackupControlLine::End(_))) {
         let message = "failed to read the backup a second time: pass a regular file, not a pipe";
         return Err(CommandError::Failed(message.to_owned()));
     }
+
     catalog.finish(args.credentials).await?;
     if rejected > 0 {
         return Err(CommandError::Failed(format!(
             "{rejected} entries were rejected; all others were restored or already existed"
         )));
     }
+
     print_stderr("entries that already existed, if any, were left unchanged");
     print_counts(&selected, output)
+}
+
+/// Applies `--collection` and `--namespace` to the backup's collections and their entry counts.
+fn select_collections(
+    args: &RestoreArgs,
+    mut collections: Vec<(BackupCollection, u64)>,
+) -> Result<Vec<(BackupCollection, u64)>, CommandError> {
+    let file = args.file.display();
+    for name in &args.collections {
+        if collections.iter().all(|(candidate, _)| candidate.name != *name) {
+            return Err(CommandError::Usage(format!("{file} does not contain collection {name}")));
+        }
+    }
+
+    if !args.collections.is_empty() {
+        collections.retain(|(candidate, _)| args.collections.contains(&candidate.name));
+    }
+
+    if !args.namespaces.is_empty() {
+        // Skip collections without matching entries. They may have been dropped since the backup,
+        // and restoring one namespace must not recreate them.
+        collections.retain(|(_, entries)| *entries > 0);
+        if collections.is_empty() {
+            return Err(CommandError::Usage(format!("{file} contains no entries that match --namespace")));
+        }
+    }
+
+    Ok(collections)
+}
+
+/// Creates and fills the `selected` collections. Returns the reader after the last collection, and
+/// the number of rejected entries.
+async fn upload_collections(
+    mut backup: BackupReader,
+    selected: &[(BackupCollection, u64)],
+    no_embedder: bool,
+    client: &Client,
+    bar: &ProgressBar,
+) -> Result<(BackupReader, u64), CommandError> {
+    let mut processed = 0;
+    let mut rejected = 0;
+
+    while let Some(mut collection) = backup.next_collection()? {
+        if selected.iter().all(|(candidate, _)| candidate.name != collection.name) {
+            continue;
+        }
+
+        if no_embedder {
+            collection.settings.embedder = None;
+        }
+        let step = collection.settings.embedder.as_ref().map(|name| {
+            format!("add [embedders.{name}] to every coordinator's configuration, or restore with --no-embedder")
+        });
+        let outcome = ensure_collection(client, &collection).await;
+        outcome.map_err(|error| error.with_next_step(ProblemCode::ValidationFailed, step))?;
+
+        let name = &collection.name;
+        let request_path = path::collection(name, "/restore");
+        let progress = |line: &ImportProgress| bar.set_position(processed + line.written + line.failed);
+        let (summary, input) =
+            upload_to(client, &request_path, None, processed - rejected, backup, BackupReader::next_chunk, progress)
+                .await?;
+
+        let ImportProgress { written, failed, problem, first_failures, .. } = summary;
+        if let Some(problem) = problem {
+            let message = format!("the restore stopped after {written} entries of {name}: {problem}; run it again");
+            return Err(CommandError::Failed(message));
+        }
+        if let Some(failure) = first_failures.unwrap_or_default().first() {
+            rejected += failed;
+            let reason = format_rejection(&failure.problem);
+            print_stderr(format_args!("{failed} entries of {name} were rejected; first error: {reason}"));
+        }
+
+        processed += written + failed;
+        backup = input.ok_or_else(|| CommandError::invalid_stream(client, "the restore ended early"))?;
+    }
+
+    Ok((backup, rejected))
 }
 
 fn print_counts(collections: &[(BackupCollection, u64)], output: &CliOutput) -> Result<(), CommandError> {
@@ -169,6 +209,7 @@ fn print_counts(collections: &[(BackupCollection, u64)], output: &CliOutput) -> 
         let entries = collections.iter().map(|(collection, entries)| (collection.name.to_string(), (*entries).into()));
         return output.print_line(serde_json::Value::Object(entries.collect()));
     }
+
     let rows = collections.iter().map(|(collection, entries)| [collection.name.to_string(), entries.to_string()]);
     output.print_line(format_table(&["COLLECTION", "ENTRIES>"], rows))
 }
@@ -178,11 +219,13 @@ fn print_counts(collections: &[(BackupCollection, u64)], output: &CliOutput) -> 
 async fn ensure_collection(client: &Client, saved: &BackupCollection) -> Result<(), CommandError> {
     let request_path = path::collection(&saved.name, "");
     let put = async || client.put(&request_path, &saved.settings).await.map(drop).map_err(CommandError::from);
+
     let existing = match client.get_collection(&saved.name).await {
         Ok(info) => info.settings,
         Err(error) if error.is(ProblemCode::CollectionNotFound) => return put().await,
         Err(error) => return Err(error.into()),
     };
+
     if existing.changed_immutable_field(&saved.settings).is_some() {
         return Err(CommandError::Failed(format!(
             "collection {} already exists with different dimensions, metric, vector_type or distribution; \
@@ -196,6 +239,7 @@ async fn ensure_collection(client: &Client, saved: &BackupCollection) -> Result<
     if is_unused_default_collection(client, &saved.name, &existing).await? {
         return put().await;
     }
+
     let name = &saved.name;
     let settings = serde_json::json!(saved.settings);
     print_stderr(format_args!(
@@ -215,6 +259,7 @@ async fn is_unused_default_collection(
     if name.as_str() != "memory_entries" || *existing != CollectionSettings::memory_entries() {
         return Ok(false);
     }
+
     let page: NamespacePage = client.get(&path::collection(name, "/namespaces?limit=1")).await?.json()?;
     Ok(page.namespaces.is_empty())
 }
@@ -259,9 +304,8 @@ impl BackupReader {
         })
     }
 
-    /// Reads and validates the entire file. Returns each collection with its number of selected
-    /// entries.
-    fn validate(&mut self) -> Result<Vec<(BackupCollection, u64)>, CommandError> {
+    /// Reads and checks the first line, and stores its catalog.
+    fn read_header(&mut self) -> Result<(), CommandError> {
         let mut line = Vec::new();
         let first_line = match self.next_entry(&mut line) {
             Err(ImportInputError::Read { source, .. }) if source.kind() == io::ErrorKind::InvalidData => None,
@@ -272,6 +316,7 @@ impl BackupReader {
                 "the file is not an Atoll backup; use `atoll import` for other files".to_owned(),
             ));
         };
+
         if header.format > BACKUP_FORMAT_VERSION {
             let format = header.format;
             return Err(CommandError::Failed(format!(
@@ -279,7 +324,17 @@ impl BackupReader {
                  {BACKUP_FORMAT_VERSION}: upgrade atoll"
             )));
         }
+
         self.catalog = header.catalog.as_deref().cloned().unwrap_or_default();
+        Ok(())
+    }
+
+    /// Reads and validates the entire file. Returns each collection with its number of selected
+    /// entries.
+    fn validate(&mut self) -> Result<Vec<(BackupCollection, u64)>, CommandError> {
+        self.read_header()?;
+
+        let mut line = Vec::new();
         let mut collections = Vec::new();
         let mut total = 0;
         while let Some(collection) = self.next_collection()? {
@@ -299,6 +354,7 @@ impl BackupReader {
             }
             collections.push((collection, selected));
         }
+
         // Reading to the end also verifies the checksum of a gzipped file.
         let rest = self.lines.fill_buf().map_err(|source| ImportInputError::Read { line: self.lines_read, source })?;
         match self.control_line {
@@ -323,6 +379,7 @@ impl BackupReader {
                 }
                 Some(BackupControlLine::Backup(_)) | None => {}
             }
+
             while self.next_entry(&mut line)? {}
             if self.control_line.is_none() {
                 return Ok(None);
@@ -337,22 +394,27 @@ impl BackupReader {
         if self.control_line.is_some() {
             return Ok(false);
         }
+
         self.lines_read += 1;
         let read_error = |source| ImportInputError::Read { line: self.lines_read, source };
         if self.lines.read_until(b'\n', line).map_err(read_error)? == 0 {
             return Ok(false);
         }
+
         if line.starts_with(b"{\"entry\":") {
             return Ok(true);
         }
-        self.control_line = Some(serde_json::from_slice(line).map_err(|error| read_error(error.into()))?);
+
+        let control_line = serde_json::from_slice(line).map_err(|error| read_error(error.into()))?;
+        self.control_line = Some(control_line);
         Ok(false)
     }
 
     fn parse_namespace(&self, line: &[u8]) -> Result<String, ImportInputError> {
-        let parse_error =
-            |error: serde_json::Error| ImportInputError::Read { line: self.lines_read, source: error.into() };
-        Ok(serde_json::from_slice::<EntryLine>(line).map_err(parse_error)?.entry.namespace)
+        match serde_json::from_slice::<EntryLine>(line) {
+            Ok(parsed) => Ok(parsed.entry.namespace),
+            Err(error) => Err(ImportInputError::Read { line: self.lines_read, source: error.into() }),
+        }
     }
 
     fn is_selected(&self, namespace: &str) -> bool {
@@ -366,12 +428,14 @@ impl BackupReader {
         let mut chunk = Vec::new();
         let mut line = Vec::new();
         let mut bytes_read = 0;
+
         while bytes_read < CHUNK_BYTES && self.next_entry(&mut line)? {
             bytes_read += line.len();
             if self.namespaces.is_empty() || self.is_selected(&self.parse_namespace(&line)?) {
                 chunk.append(&mut line);
             }
         }
+
         if bytes_read > 0 && chunk.is_empty() {
             chunk.push(b'\n');
         }

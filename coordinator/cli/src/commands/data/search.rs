@@ -184,6 +184,7 @@ impl SearchArgs {
             _ => self.like,
         };
         let all_namespaces = self.namespace.is_empty() && self.prefix.is_none();
+
         Ok(SearchRequest {
             mode: self.query.mode.unwrap_or_default(),
             match_mode: self.query.match_mode,
@@ -218,8 +219,10 @@ impl SearchArgs {
 
 /// Runs the search and prints its hits, its plan or both.
 pub(crate) async fn run(mut args: SearchArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
-    args.query.mode = Some(args.query.choose_mode(client, &args.collection.collection, args.has_vector()).await?);
+    let mode = args.query.choose_mode(client, &args.collection.collection, args.has_vector()).await?;
+    args.query.mode = Some(mode);
     let split_hint = args.like.as_ref().and_then(like::suggest_other_split);
+
     let result = if args.plan_only || args.pg_plan {
         run_explained(args, client, output).await
     } else {
@@ -232,11 +235,13 @@ async fn run_plain(args: SearchArgs, client: &Client, output: &CliOutput) -> Res
     let request_path = path::collection(&args.collection.collection, "/search");
     let include = args.table_fields();
     let offset = args.offset;
+
     let request = connection::request(client, Method::POST, &request_path, args.needs_embedding());
     let response = request.json(&args.into_request()?).send().await?;
     if output.json {
         return output.print_line(response.text().trim_end());
     }
+
     let response: SearchResponse = response.json()?;
     let tree = response.explain.as_ref().map(|explanation| explain::render(explanation, output.width));
     print_results(Some(&response), &include, offset, tree, output)
@@ -249,19 +254,16 @@ async fn run_explained(args: SearchArgs, client: &Client, output: &CliOutput) ->
     let pg_plan = args.pg_plan;
     let include = args.table_fields();
     let offset = args.offset;
+
     let request = connection::request(client, Method::POST, &request_path, args.needs_embedding());
     let response = request.json(&ExplainRequest { search: args.into_request()?, analyze, pg_plan }).send().await?;
     if output.json {
         return output.print_line(response.text().trim_end());
     }
+
     let response: ExplainResponse = response.json()?;
-    print_results(
-        response.answer.as_ref(),
-        &include,
-        offset,
-        Some(explain::render(&response.explanation, output.width)),
-        output,
-    )
+    let tree = explain::render(&response.explanation, output.width);
+    print_results(response.answer.as_ref(), &include, offset, Some(tree), output)
 }
 
 /// Prints the hits, the rendered plan `tree` and a summary. `response` is `None` if the search was
@@ -279,16 +281,19 @@ fn print_results(
     if !parts.is_empty() {
         output.print_line(parts.join("\n\n"))?;
     }
+
     if hits.is_some() && include.contains(&IncludeField::Vector) {
         print_stderr("vectors are not shown in the table; use --json to print them");
     }
+
     let Some(response) = response else { return Ok(()) };
     for failure in &response.coverage.failures {
-        let shard = failure.shard;
-        let group = &failure.group;
-        let reason = &failure.reason;
-        print_stderr(format_args!("shard {shard} of group {group} did not respond: {reason}"));
+        print_stderr(format_args!(
+            "shard {} of group {} did not respond: {}",
+            failure.shard, failure.group, failure.reason
+        ));
     }
+
     print_stderr(format_summary(response));
     Ok(())
 }
@@ -301,36 +306,42 @@ pub(crate) fn format_hits(response: &SearchResponse, width: Option<usize>) -> St
 /// Formats the hits as a table of rank, score, namespace, key and the `include` fields. These
 /// fields are truncated to fit `width` columns, unless that is `None`. Ranks start after `offset`.
 fn format_hits_with(response: &SearchResponse, include: &[IncludeField], offset: u32, width: Option<usize>) -> String {
-    let longest = |lengths: &mut dyn Iterator<Item = usize>, title: usize| lengths.max().unwrap_or(0).max(title);
-    let namespace_width =
-        longest(&mut response.hits.iter().map(|hit| hit.namespace.chars().count()), "NAMESPACE".len());
-    let key_width =
-        longest(&mut response.hits.iter().map(|hit| to_single_line(&hit.key, None).chars().count()), "KEY".len());
     let columns = included_columns(&response.hits, include);
-    let natural_widths: Vec<usize> = columns
-        .iter()
-        .map(|(title, cells)| longest(&mut cells.iter().map(|text| text.chars().count()), title.len()))
-        .collect();
-    // The rank, the score and the gaps between the 4 fixed columns take up to 16 characters. Each
-    // further column adds a gap of 2, and is never narrower than its title.
-    let available = width.map_or(usize::MAX, |width| {
-        width
-            .saturating_sub(16 + 2 * columns.len() + namespace_width + key_width)
-            .max(20)
-            .max("METADATA".len() * columns.len())
-    });
-    let widths = allocate_widths(available, &natural_widths);
+    let widths = fit_columns(&response.hits, &columns, width);
+
     let rows = response.hits.iter().enumerate().map(|(position, hit)| {
         let rank = (offset as usize + position + 1).to_string();
         let mut row = vec![rank, format!("{:.4}", hit.score), hit.namespace.clone(), to_single_line(&hit.key, None)];
-        row.extend(
-            columns.iter().zip(&widths).map(|((_, cells), width)| to_single_line(&cells[position], Some(*width))),
-        );
+        for ((_, cells), width) in columns.iter().zip(&widths) {
+            row.push(to_single_line(&cells[position], Some(*width)));
+        }
         row
     });
+
     let mut header = vec!["#>", "SCORE>", "NAMESPACE", "KEY"];
     header.extend(columns.iter().map(|(title, _)| *title));
     format_table(&header, rows)
+}
+
+/// Returns the width of each included column, so that the table fits `width`.
+fn fit_columns(hits: &[Hit], columns: &[(&str, Vec<String>)], width: Option<usize>) -> Vec<usize> {
+    let namespace_width = natural_width("NAMESPACE", hits.iter().map(|hit| &hit.namespace));
+    let key_width = natural_width("KEY", hits.iter().map(|hit| to_single_line(&hit.key, None)));
+    let natural_widths: Vec<usize> = columns.iter().map(|(title, cells)| natural_width(title, cells.iter())).collect();
+
+    // The rank, the score and the gaps between the 4 fixed columns take up to 16 characters. Each
+    // further column adds a gap of 2, and is never narrower than its title.
+    let fixed_width = 16 + 2 * columns.len() + namespace_width + key_width;
+    let min_available = ("METADATA".len() * columns.len()).max(20);
+    let available = width.map_or(usize::MAX, |width| width.saturating_sub(fixed_width).max(min_available));
+
+    allocate_widths(available, &natural_widths)
+}
+
+/// Returns the width that a column needs for its title and all of its cells.
+fn natural_width(title: &str, cells: impl Iterator<Item = impl AsRef<str>>) -> usize {
+    let longest_cell = cells.map(|cell| cell.as_ref().chars().count()).max();
+    longest_cell.unwrap_or(0).max(title.len())
 }
 
 /// Returns the title and cells of each included column. Vectors are too long to get a column.
@@ -356,10 +367,12 @@ fn allocate_widths(mut available: usize, natural_widths: &[usize]) -> Vec<usize>
     let mut widths = natural_widths.to_vec();
     let mut shortest_first: Vec<&mut usize> = widths.iter_mut().collect();
     shortest_first.sort();
+
     for (assigned, width) in shortest_first.into_iter().enumerate() {
         *width = (*width).min(available / (natural_widths.len() - assigned));
         available -= *width;
     }
+
     widths
 }
 
@@ -368,6 +381,7 @@ pub(crate) fn format_summary(response: &SearchResponse) -> String {
     let shards = &response.coverage.shards;
     let strategies = &response.plan.strategies;
     let mut parts = vec![pluralize(response.hits.len() as u64, "hit")];
+
     match response.short_reason {
         Some(ShortReason::FewerMatches) => parts.push("no more matches".to_owned()),
         Some(ShortReason::MinScore) => parts.push("other matches are below the minimum score".to_owned()),
@@ -375,6 +389,7 @@ pub(crate) fn format_summary(response: &SearchResponse) -> String {
         None if !response.complete => parts.push("better matches may be missing".to_owned()),
         None => {}
     }
+
     parts.push(format!("{} of {} responded", shards.ok, pluralize(shards.total, "shard")));
     for (name, shard_count) in [
         ("quantized", strategies.quantized),
@@ -388,6 +403,7 @@ pub(crate) fn format_summary(response: &SearchResponse) -> String {
             parts.push(format!("{name} on {shard_count}"));
         }
     }
+
     if response.cache == "hit" {
         parts.push("from the cache".to_owned());
     }

@@ -39,20 +39,19 @@ fn parse_vector(text: &str) -> Result<Vector, String> {
 /// The first byte cannot decide, because a row count of 91 or 123 modulo 256 looks like `[` or `{`.
 fn from_file(path: &Path, row: u32) -> Result<Vector, CommandError> {
     let read_error = |source| CommandError::File { operation: "read", path: path.to_owned(), source };
+
     // An f16bin file may be large, so stream a regular file instead of loading it into memory.
-    let (reader, bytes) = if let Some(reader) = path.is_file().then(|| VectorReader::open(path).ok()).flatten() {
-        (Ok(reader), Bytes::new())
-    } else {
-        let bytes = read_bytes(path).map_err(read_error)?;
-        (VectorReader::from_f16bin(Box::new(Cursor::new(bytes.clone())), bytes.len() as u64), bytes)
-    };
-    if let Ok(mut reader) = reader {
-        reader.skip(row.into()).map_err(read_error)?;
-        let Some(values) = reader.next_row().map_err(read_error)? else {
-            return Err(CommandError::Usage(format!("{} has no row {row}", path.display())));
-        };
-        return Vector::new(values).map_err(|error| CommandError::Failed(format!("{}: {error}", path.display())));
+    if path.is_file()
+        && let Ok(reader) = VectorReader::open(path)
+    {
+        return read_row(reader, path, row);
     }
+
+    let bytes = read_bytes(path).map_err(read_error)?;
+    if let Ok(reader) = VectorReader::from_f16bin(Box::new(Cursor::new(bytes.clone())), bytes.len() as u64) {
+        return read_row(reader, path, row);
+    }
+
     if row > 0 {
         return Err(CommandError::Usage(format!("{} is not an f16bin file, so it has no row {row}", path.display())));
     }
@@ -61,12 +60,24 @@ fn from_file(path: &Path, row: u32) -> Result<Vector, CommandError> {
     })
 }
 
+/// Reads one row of the vector file at `path`.
+fn read_row(mut reader: VectorReader, path: &Path, row: u32) -> Result<Vector, CommandError> {
+    let read_error = |source| CommandError::File { operation: "read", path: path.to_owned(), source };
+    reader.skip(row.into()).map_err(read_error)?;
+    let Some(values) = reader.next_row().map_err(read_error)? else {
+        return Err(CommandError::Usage(format!("{} has no row {row}", path.display())));
+    };
+
+    Vector::new(values).map_err(|error| CommandError::Failed(format!("{}: {error}", path.display())))
+}
+
 /// Reads all of a file or of standard input. A pipe can be read only once, so both format checks
 /// share the result.
 fn read_bytes(path: &Path) -> io::Result<Bytes> {
     if path != Path::new("-") {
         return std::fs::read(path).map(Bytes::from);
     }
+
     let mut bytes = Vec::new();
     io::stdin().read_to_end(&mut bytes)?;
     Ok(bytes.into())

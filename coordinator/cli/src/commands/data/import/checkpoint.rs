@@ -55,11 +55,14 @@ impl CheckpointFile {
             let identity = (metadata.ino(), metadata.len(), metadata.mtime(), metadata.ctime(), metadata.ctime_nsec());
             fingerprint.push_str(&format!("{identity:?}"));
         }
+
         let state = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|directory| directory.is_absolute());
         let state = state.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".local/state")))?;
+
         let get_path = path::collection(&collection.collection, "/entries/get");
         let name = format!("{}{get_path} {}", client.url(), fs::canonicalize(source).ok()?.display());
         let path = state.join(format!("atoll/import-{:016x}.json", xxh3_64(name.as_bytes())));
+
         Some(Self { path, fingerprint, get_path })
     }
 
@@ -67,6 +70,7 @@ impl CheckpointFile {
     pub(super) async fn load(&self, client: &Client, rejects: Option<&Path>) -> Option<Checkpoint> {
         let saved: Checkpoint = serde_json::from_slice(&fs::read(&self.path).ok()?).ok()?;
         let rejects_bytes = rejects.and_then(|path| fs::metadata(path).ok()).map_or(0, |file| file.len());
+
         let is_valid = saved.fingerprint == self.fingerprint
             && rejects_bytes >= saved.rejects_bytes
             && self.fetch_revision(client, &saved.last_entry, None).await? == saved.last_revision;
@@ -87,6 +91,7 @@ impl CheckpointFile {
         let last_revision = self.fetch_revision(client, &last_entry, session).await?;
         let checkpoint =
             Checkpoint { fingerprint: self.fingerprint.clone(), last_entry, last_revision, totals, rejects_bytes };
+
         fs::create_dir_all(self.path.parent()?).ok()?;
         write_atomically(&self.path, &serde_json::to_vec(&checkpoint).ok()?, 0o600).ok()
     }
@@ -97,9 +102,10 @@ impl CheckpointFile {
     }
 
     async fn fetch_revision(&self, client: &Client, entry: &EntryName, session: Option<&str>) -> Option<String> {
-        let request =
-            client.request(Method::POST, &self.get_path).json(&json!({ "ids": [entry], "include": ["tags"] }));
+        let body = json!({ "ids": [entry], "include": ["tags"] });
+        let request = client.request(Method::POST, &self.get_path).json(&body);
         let found: EntryList = with_session(request, session).send().await.ok()?.json().ok()?;
+
         found.entries.first().map(|entry| format!("{} {} {}", entry.version, entry.created_at, entry.updated_at))
     }
 }

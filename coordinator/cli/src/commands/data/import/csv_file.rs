@@ -12,14 +12,17 @@ pub(super) fn open(mut input: impl BufRead + Send + 'static, delimiter: u8) -> R
     if input.fill_buf().map_err(header_error)?.starts_with(UTF8_BOM) {
         input.consume(UTF8_BOM.len());
     }
+
     let input = QuoteChecker { input, delimiter, state: CellState::Start, line: 1, quote_line: 1 };
     let reader = ReaderBuilder::new().delimiter(delimiter).has_headers(false).flexible(true).from_reader(input);
     let mut rows = reader.into_byte_records().map(|row| row.map_err(to_io_error)).peekable();
+
     let header = rows.next().unwrap_or_else(|| Err(io::Error::other("the file is empty; it needs a header row")));
     let columns = to_texts(&header.map_err(header_error)?);
     if columns.iter().collect::<BTreeSet<_>>().len() < columns.len() {
         return Err(header_error(io::Error::other("the header row repeats a name; give each column its own name")));
     }
+
     let schema = Schema { columns: columns.clone(), is_untyped: true, ..Schema::default() };
     let records = (1_u64..).map_while(move |position| {
         let record = rows.next()?.and_then(|row| {
@@ -31,21 +34,28 @@ pub(super) fn open(mut input: impl BufRead + Send + 'static, delimiter: u8) -> R
         });
         Some(record.map_err(|source| ImportInputError::ReadRow { row: position, source }))
     });
+
     Ok(TabularInput { schema, rows: None, records: Box::new(records) })
 }
 
 fn to_record(position: u64, columns: &[String], row: &ByteRecord) -> Record {
-    let mut reason = (row.len() != columns.len())
-        .then(|| format!("the row has {} cells, but the header has {}", row.len(), columns.len()));
+    let mut reason = None;
+    if row.len() != columns.len() {
+        reason = Some(format!("the row has {} cells, but the header has {}", row.len(), columns.len()));
+    }
+
     let mut cells = Cells::new();
     for (column, cell) in columns.iter().zip(row) {
         let Ok(text) = std::str::from_utf8(cell) else {
             reason = Some(format!("column `{column}` is not UTF-8; convert the file with `iconv`"));
             continue;
         };
-        cells.insert(column.clone(), to_cell(&Some(text).filter(|text| !text.is_empty())));
+        let value = if text.is_empty() { None } else { Some(text) };
+        cells.insert(column.clone(), to_cell(&value));
     }
-    Record { position, cells, defect: reason.map(|reason| Defect { reason, original: to_cell(&to_texts(row)) }) }
+
+    let defect = reason.map(|reason| Defect { reason, original: to_cell(&to_texts(row)) });
+    Record { position, cells, defect }
 }
 
 fn to_texts(row: &ByteRecord) -> Vec<String> {
@@ -86,6 +96,7 @@ impl<R: BufRead> Read for QuoteChecker<R> {
                 self.quote_line
             )));
         }
+
         let mut length = 0;
         for (&byte, slot) in available.iter().zip(buffer) {
             self.state = match (self.state, byte) {
@@ -111,6 +122,7 @@ impl<R: BufRead> Read for QuoteChecker<R> {
             *slot = byte;
             length += 1;
         }
+
         self.input.consume(length);
         Ok(length)
     }

@@ -1,12 +1,13 @@
 //! `atoll import --dry-run`: validates all rows with the coordinator's rules, and writes no entry.
 
 use super::report::{RejectsFile, Totals, find_problem};
-use super::source::ImportSource;
+use super::source::{ImportSource, SourceInfo};
 use super::{ImportArgs, progress_bar, run_blocking};
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, pluralize, to_single_line};
 use atoll_proto::api::entry::NewEntry;
 use atoll_proto::{CollectionSettings, Vector};
+use indicatif::ProgressBar;
 use serde_json::json;
 
 const SAMPLE_ENTRIES: usize = 3;
@@ -16,42 +17,66 @@ const SAMPLE_WIDTH_CHARS: usize = 300;
 pub(super) async fn run(
     args: &ImportArgs,
     settings: CollectionSettings,
-    mut source: ImportSource,
+    source: ImportSource,
     output: &CliOutput,
 ) -> Result<(), CommandError> {
     let info = source.info.clone();
-    let mut rejects = args.rejects.as_deref().map(|path| RejectsFile::open(path, info.unit, 0)).transpose()?;
+    let rejects = args.rejects.as_deref().map(|path| RejectsFile::open(path, info.unit, 0)).transpose()?;
+
     let bar = progress_bar(info.rows);
     let progress = bar.clone();
-    let result = run_blocking(move || {
-        let mut totals = Totals::default();
-        let mut samples = Vec::new();
-        source.seek()?;
-        while let Some(row) = source.next_row()? {
-            progress.inc(1);
-            totals.source_rows += 1;
-            let Some(problem) = find_problem(&row, Some(&settings)) else {
-                totals.written += 1;
-                totals.without_vector += u64::from(row.has_null_vector);
-                if samples.len() < SAMPLE_ENTRIES {
-                    samples.extend(serde_json::from_slice::<NewEntry>(&row.line).ok());
-                }
-                continue;
-            };
+    let result = run_blocking(move || validate_rows(source, &settings, rejects, &progress)).await;
+    bar.finish_and_clear();
+    let (totals, samples) = result?;
+
+    print_report(&info, &totals, &samples, output)?;
+    totals.print_failures(info.unit);
+    totals.require_no_failures(args.rejects.as_deref())
+}
+
+/// Returns the counts and the first valid entries. Blocks on I/O.
+fn validate_rows(
+    mut source: ImportSource,
+    settings: &CollectionSettings,
+    mut rejects: Option<RejectsFile>,
+    progress: &ProgressBar,
+) -> Result<(Totals, Vec<NewEntry>), CommandError> {
+    let mut totals = Totals::default();
+    let mut samples = Vec::new();
+
+    source.seek()?;
+    while let Some(row) = source.next_row()? {
+        progress.inc(1);
+        totals.source_rows += 1;
+
+        if let Some(problem) = find_problem(&row, Some(settings)) {
             if let Some(rejects) = &mut rejects {
                 rejects.append(&row, &problem)?;
             }
             totals.failed += 1;
             totals.list_failure(row.position, problem);
+            continue;
         }
-        Ok((totals, samples))
-    })
-    .await;
-    bar.finish_and_clear();
-    let (totals, samples) = result?;
-    let Totals { source_rows, written: valid, failed, .. } = totals;
+
+        totals.written += 1;
+        totals.without_vector += u64::from(row.has_null_vector);
+        if samples.len() < SAMPLE_ENTRIES {
+            samples.extend(serde_json::from_slice::<NewEntry>(&row.line).ok());
+        }
+    }
+
+    Ok((totals, samples))
+}
+
+fn print_report(
+    info: &SourceInfo,
+    totals: &Totals,
+    samples: &[NewEntry],
+    output: &CliOutput,
+) -> Result<(), CommandError> {
+    let Totals { source_rows, written: valid, failed, .. } = *totals;
     if output.json {
-        output.print_line(json!({
+        return output.print_line(json!({
             "mapping": info.mapping,
             "samples": samples,
             "source_rows": source_rows,
@@ -59,17 +84,16 @@ pub(super) async fn run(
             "without_vector": totals.without_vector,
             "failed": failed,
             "first_failures": totals.first_failures,
-        }))?;
-    } else {
-        for line in info.mapping.iter().cloned().chain(samples.iter().map(describe_entry)) {
-            output.print_line(to_single_line(&line, Some(SAMPLE_WIDTH_CHARS)))?;
-        }
-        let rows = pluralize(source_rows, "row");
-        let note = totals.vector_note();
-        output.print_line(format!("dry run: {rows}, {valid} valid{note}, {failed} rejected; nothing was imported"))?;
+        }));
     }
-    totals.print_failures(info.unit);
-    totals.require_no_failures(args.rejects.as_deref())
+
+    for line in info.mapping.iter().cloned().chain(samples.iter().map(describe_entry)) {
+        output.print_line(to_single_line(&line, Some(SAMPLE_WIDTH_CHARS)))?;
+    }
+
+    let rows = pluralize(source_rows, "row");
+    let note = totals.vector_note();
+    output.print_line(format!("dry run: {rows}, {valid} valid{note}, {failed} rejected; nothing was imported"))
 }
 
 fn describe_entry(entry: &NewEntry) -> String {

@@ -45,6 +45,7 @@ impl EntryField {
     pub(super) fn convert(self, cell: &RawValue) -> Result<Option<Box<RawValue>>, &'static str> {
         let json = cell.get();
         let text = || serde_json::from_str::<String>(json).ok();
+
         let converted = match self {
             Self::Namespace if json == "null" => return Err("is null or missing, but every row needs a namespace"),
             Self::Key if json == "null" => return Err("is null or missing, but every row needs a key"),
@@ -68,14 +69,20 @@ impl EntryField {
             },
             Self::TtlSeconds => text().and_then(|text| text.parse::<u32>().ok()).map(|seconds| to_cell(&seconds)),
         };
+
         Ok(Some(converted.unwrap_or_else(|| cell.to_owned())))
     }
 }
 
 /// Returns a JSON string unchanged, and any other JSON as a string.
 pub(super) fn to_text(json: &str) -> Box<RawValue> {
-    let string = json.starts_with('"').then(|| RawValue::from_string(json.to_owned()).ok());
-    string.flatten().unwrap_or_else(|| to_cell(json))
+    if json.starts_with('"')
+        && let Ok(string) = RawValue::from_string(json.to_owned())
+    {
+        return string;
+    }
+
+    to_cell(json)
 }
 
 /// Converts text to a boolean or a number if that prints as the same text. The result does not
@@ -85,6 +92,7 @@ pub(super) fn infer_type(cell: &RawValue) -> Box<RawValue> {
         matches!(*text, "true" | "false")
             || text.parse::<serde_json::Number>().is_ok_and(|number| number.to_string() == *text)
     };
+
     let literal = serde_json::from_str::<&str>(cell.get()).ok().filter(round_trips);
     literal.and_then(|text| RawValue::from_string(text.to_owned()).ok()).unwrap_or_else(|| cell.to_owned())
 }
@@ -106,7 +114,12 @@ fn split_tags(text: &str) -> Vec<String> {
 
 /// Parses a time, which is in UTC unless it has an offset.
 fn parse_time(text: &str) -> Option<Timestamp> {
-    text.parse::<Timestamp>().ok().or_else(|| Offset::UTC.to_timestamp(text.parse::<DateTime>().ok()?).ok())
+    if let Ok(time) = text.parse::<Timestamp>() {
+        return Some(time);
+    }
+
+    let without_offset = text.parse::<DateTime>().ok()?;
+    Offset::UTC.to_timestamp(without_offset).ok()
 }
 
 #[cfg(test)]

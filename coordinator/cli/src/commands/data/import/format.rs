@@ -23,6 +23,7 @@ pub(super) fn detect(path: &Path, head: &[u8]) -> Result<Format, String> {
     let extension = name.trim_end_matches(".gz").rsplit_once('.').map_or("", |(_, extension)| extension);
     let unsupported = |format: &str, conversion: &str| Err(format!("{format} is not supported; {conversion}"));
     let text = head.strip_prefix("\u{feff}".as_bytes()).unwrap_or(head).trim_ascii_start();
+
     match (extension, head) {
         (_, [b'P', b'A', b'R', b'1', ..]) => Ok(Format::Parquet),
         (_, [0x93, b'N', b'U', b'M', b'P', b'Y', ..]) => Ok(Format::Npy),

@@ -56,6 +56,26 @@ pub(super) struct MappingOptions {
     text_columns: Vec<String>,
 }
 
+impl MappingOptions {
+    /// Returns the column that the options state for each field. `None` leaves the field to
+    /// detection, and an empty name means that it has no column.
+    fn stated_columns(&self) -> [(EntryField, Option<&str>); 8] {
+        let namespace = if self.namespace.is_some() { Some("") } else { self.namespace_column.as_deref() };
+        let key = if self.row_keys { Some("") } else { self.key_column.as_deref() };
+
+        [
+            (EntryField::Namespace, namespace),
+            (EntryField::Key, key),
+            (EntryField::Value, self.value_column.as_deref()),
+            (EntryField::Vector, self.vector_column.as_deref()),
+            (EntryField::Tags, self.tags_column.as_deref()),
+            (EntryField::Metadata, self.metadata_column.as_deref()),
+            (EntryField::CreatedAt, self.created_at_column.as_deref()),
+            (EntryField::TtlSeconds, None),
+        ]
+    }
+}
+
 /// The column of each field. All other columns become metadata.
 #[derive(Debug)]
 pub(super) struct Mapping {
@@ -72,21 +92,10 @@ impl Mapping {
     /// Applies the options, and detects the columns of the other fields. The error states which
     /// option is needed.
     pub(super) fn resolve(options: &MappingOptions, schema: &Schema) -> Result<Self, String> {
-        let stated = [
-            (
-                EntryField::Namespace,
-                if options.namespace.is_some() { Some("") } else { options.namespace_column.as_deref() },
-            ),
-            (EntryField::Key, if options.row_keys { Some("") } else { options.key_column.as_deref() }),
-            (EntryField::Value, options.value_column.as_deref()),
-            (EntryField::Vector, options.vector_column.as_deref()),
-            (EntryField::Tags, options.tags_column.as_deref()),
-            (EntryField::Metadata, options.metadata_column.as_deref()),
-            (EntryField::CreatedAt, options.created_at_column.as_deref()),
-            (EntryField::TtlSeconds, None),
-        ];
+        let stated = options.stated_columns();
         let all_columns = schema.columns.join(", ");
         let mut unused: Vec<&str> = schema.columns.iter().map(String::as_str).collect();
+
         let named = stated.iter().filter_map(|(_, column)| *column).filter(|column| !column.is_empty());
         let named: Vec<&str> = named.chain(options.exclude_columns.iter().map(String::as_str)).collect();
         let text_columns = options.text_columns.iter().map(String::as_str);
@@ -94,6 +103,7 @@ impl Mapping {
             return Err(format!("the source has no column `{name}`; its columns are: {all_columns}"));
         }
         unused.retain(|column| !named.contains(column));
+
         let mut columns = BTreeMap::new();
         let mut detected_per_row = BTreeSet::new();
         for (field, column) in stated {
@@ -101,6 +111,7 @@ impl Mapping {
             if schema.is_open && column.is_none() && field != EntryField::Key {
                 detected_per_row.insert(field);
             }
+
             let column = match column {
                 Some(column) => Some(column).filter(|column| !column.is_empty()),
                 None => detect(field, schema, &unused, columns.get(&EntryField::Namespace))?,
@@ -110,9 +121,11 @@ impl Mapping {
                 columns.insert(field, column.to_owned());
             }
         }
+
         if !options.row_keys && !columns.contains_key(&EntryField::Key) {
             return Err(format!("no key column found; pass --row-keys, or --key-column with one of: {all_columns}"));
         }
+
         let infers_types = schema.is_untyped;
         let keeps_nulls = !schema.langchain_layout.is_empty();
         Ok(Self { columns, detected_per_row, options: options.clone(), infers_types, keeps_nulls })
@@ -127,14 +140,18 @@ impl Mapping {
         for (field, column) in &self.columns {
             sources.insert(*field, format!("column `{column}`"));
         }
-        sources.extend(vector_file.map(|file| (EntryField::Vector, file.to_owned())));
+        if let Some(file) = vector_file {
+            sources.insert(EntryField::Vector, file.to_owned());
+        }
         let mut lines: Vec<String> =
             sources.iter().map(|(field, source)| format!("{}: {source}", field.name())).collect();
+
         let others: Vec<&str> =
             schema.columns.iter().map(String::as_str).filter(|name| self.is_unmapped(name)).collect();
         if !others.is_empty() {
             lines.push(format!("added to metadata: {}", others.join(", ")));
         }
+
         lines
     }
 
@@ -151,6 +168,7 @@ impl Mapping {
         let others =
             cells.iter().filter(|(name, _)| self.is_unmapped(name) && !columns.values().any(|used| used == name));
         let others: Vec<(&str, &RawValue)> = others.map(|(name, cell)| (name.as_str(), &**cell)).collect();
+
         let mut entry: BTreeMap<&str, Box<RawValue>> = BTreeMap::new();
         if !columns.contains_key(&EntryField::Namespace) {
             entry.insert("namespace", to_cell(self.fixed_namespace()));
@@ -162,6 +180,7 @@ impl Mapping {
             columns.remove(&EntryField::Vector);
             entry.insert("vector", to_cell(&BTreeMap::from([("b64", base64)])));
         }
+
         let mut reasons = Vec::new();
         for (field, column) in columns {
             let cell = match cells.get(column) {
@@ -175,16 +194,23 @@ impl Mapping {
                 Err(reason) => reasons.push(format!("column `{column}` {reason}")),
             }
         }
+
         match self.merge_metadata(entry.get("metadata").map(|json| &**json), &others) {
             Ok(metadata) => entry.extend(metadata.map(|metadata| ("metadata", metadata))),
             Err(reason) => reasons.push(reason),
         }
+
+        let mut rejection = None;
         let defect =
             defect.or_else(|| reasons.into_iter().next().map(|reason| Defect { reason, original: to_cell(&cells) }));
-        let (reason, original) = defect.map(|defect| (defect.reason, defect.original)).unzip();
-        entry.extend(original.map(|original| (REJECTED_ROW_FIELD, original)));
+        if let Some(Defect { reason, original }) = defect {
+            entry.insert(REJECTED_ROW_FIELD, original);
+            rejection = Some(reason);
+        }
+
         // A cell may hold indented JSON, in which a newline can only be white space.
-        (to_cell(&entry).get().replace('\n', " ").into_bytes(), reason)
+        let line = to_cell(&entry).get().replace('\n', " ");
+        (line.into_bytes(), rejection)
     }
 
     /// Returns the column of each field in one row.
@@ -192,11 +218,14 @@ impl Mapping {
         let mut columns: BTreeMap<_, _> = self.columns.iter().map(|(field, name)| (*field, name.as_str())).collect();
         let find =
             |name: &&str| cells.keys().find(|column| column.eq_ignore_ascii_case(name) && self.is_unmapped(column));
+
         for field in &self.detected_per_row {
-            if !columns.get(field).is_some_and(|column| cells.contains_key(*column)) {
-                columns.extend(field.column_names().iter().find_map(find).map(|column| (*field, column.as_str())));
+            let is_present = columns.get(field).is_some_and(|column| cells.contains_key(*column));
+            if !is_present && let Some(column) = field.column_names().iter().find_map(find) {
+                columns.insert(*field, column.as_str());
             }
         }
+
         columns
     }
 
@@ -211,18 +240,22 @@ impl Mapping {
         if others.peek().is_none() {
             return Ok(None);
         }
+
         let mut metadata = serde_json::from_str::<Option<Cells>>(object.unwrap_or(RawValue::NULL).get())
             .map_err(|_| "the metadata column is not a JSON object; pass --metadata-column '' to store it as a member")?
             .unwrap_or_default();
+
         let parse = |cell: &RawValue| serde_json::from_str::<PlainJson<Value>>(cell.get()).ok();
         for &(name, cell) in others {
-            let value = if self.options.text_columns.iter().any(|column| column == name) && cell.get() != "null" {
+            let is_text_column = self.options.text_columns.iter().any(|column| column == name);
+            let value = if is_text_column && cell.get() != "null" {
                 to_text(cell.get())
             } else if self.infers_types {
                 infer_type(cell)
             } else {
                 cell.to_owned()
             };
+
             if !exact_number::is_exact_object(format!("{{\"\":{value}}}").as_bytes()) {
                 return Err(format!(
                     "column `{name}` has a number with more digits than a 64-bit integer or a double can store; \
@@ -235,8 +268,10 @@ impl Mapping {
                      or pass it in --exclude-columns"
                 ));
             }
+
             metadata.entry(name.to_owned()).or_insert(value);
         }
+
         Ok(Some(to_cell(&metadata)))
     }
 
@@ -258,12 +293,10 @@ fn detect<'a>(
 ) -> Result<Option<&'a str>, String> {
     let find = |name: &str| unused.iter().copied().find(|column| column.eq_ignore_ascii_case(name));
     if !schema.langchain_layout.is_empty() {
-        return Ok(schema
-            .langchain_layout
-            .iter()
-            .find(|(mapped, _)| *mapped == field)
-            .and_then(|(_, name)| find(name)));
+        let mapped = schema.langchain_layout.iter().find(|(mapped, _)| *mapped == field);
+        return Ok(mapped.and_then(|(_, name)| find(name)));
     }
+
     let candidates: Vec<&'a str> = if field == EntryField::Key {
         schema.primary_key.iter().filter(|name| Some(*name) != namespace_column).map(String::as_str).collect()
     } else if field == EntryField::Vector {
@@ -271,6 +304,7 @@ fn detect<'a>(
     } else {
         Vec::new()
     };
+
     match candidates.as_slice() {
         [only] => Ok(Some(*only)),
         [] => Ok(field.column_names().iter().find_map(|name| find(name))),

@@ -124,6 +124,7 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &CliOutput) -
     let collection = &args.collection.collection;
     check_rejects_path(&args)?;
     let source = ImportSource::open(&args).await?;
+
     let settings = match client.get_collection(collection).await {
         Ok(info) => info.settings,
         Err(error) if error.is(ProblemCode::CollectionNotFound) => {
@@ -132,19 +133,25 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &CliOutput) -
         }
         Err(error) => return Err(error.into()),
     };
+
     let info = source.info.clone();
     check_dimensions(&args, &info, &settings)?;
     if args.dry_run {
         return dry_run::run(&args, settings, source, output).await;
     }
+
     if !output.json {
-        info.mapping.iter().for_each(|line| print_stderr(to_single_line(line, None)));
+        for line in &info.mapping {
+            print_stderr(to_single_line(line, None));
+        }
     }
+
     let started = Instant::now();
     let outcome = Box::pin(transfer::run(&args, client, &settings, source)).await?;
     output.print_line(summarize(&args, &outcome, started.elapsed(), output))?;
     outcome.totals.print_failures(info.unit);
     check_outcome(&args, &info, &outcome)?;
+
     if settings.index_kind() == IndexKind::None && settings.text_index.is_none() {
         return Ok(());
     }
@@ -154,18 +161,21 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &CliOutput) -
     if !output.json {
         index_status::note_if_not_ready(client, collection).await;
     }
+
     Ok(())
 }
 
 /// Fails if the rejected rows would overwrite an input.
 fn check_rejects_path(args: &ImportArgs) -> Result<(), CommandError> {
     let identify = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    match args.rejects.as_deref().and_then(identify) {
-        Some(rejects) if [identify(&args.source), identify(args.vector_path())].contains(&Some(rejects)) => {
-            Err(CommandError::Usage("--rejects would overwrite the input; choose another file".to_owned()))
-        }
-        Some(_) | None => Ok(()),
+    let Some(rejects) = args.rejects.as_deref().and_then(identify) else { return Ok(()) };
+
+    let inputs = [identify(&args.source), identify(args.vector_path())];
+    if inputs.contains(&Some(rejects)) {
+        return Err(CommandError::Usage("--rejects would overwrite the input; choose another file".to_owned()));
     }
+
+    Ok(())
 }
 
 /// Returns the command that creates a collection with the dimensions of the source's first row.
@@ -180,14 +190,15 @@ fn check_dimensions(args: &ImportArgs, info: &SourceInfo, settings: &CollectionS
     let Some(found) = info.dimensions.filter(|found| Some(*found) != settings.dimensions) else {
         return Ok(());
     };
+
+    let expectation = match settings.dimensions {
+        Some(dimensions) => format!("expects {dimensions}"),
+        None => "does not store vectors".to_owned(),
+    };
     Err(CommandError::Failed(format!(
-        "{} has vectors with {found} dimensions, but collection {} {}",
+        "{} has vectors with {found} dimensions, but collection {} {expectation}",
         args.vector_path().display(),
         args.collection.collection,
-        match settings.dimensions {
-            Some(dimensions) => format!("expects {dimensions}"),
-            None => "does not store vectors".to_owned(),
-        }
     )))
 }
 
@@ -195,10 +206,12 @@ fn summarize(args: &ImportArgs, outcome: &Outcome, elapsed: Duration, output: &C
     if output.json {
         return serde_json::to_string(outcome).expect("API types have only string keys, so they serialize");
     }
+
     let written = outcome.totals.written - outcome.resumed;
     let seconds = elapsed.as_secs_f64();
     let rate = written as f64 / seconds.max(0.001);
     let speed = format!("{} written in {seconds:.1} s ({rate:.0}/s)", pluralize(written, "row"));
+
     match outcome.problem {
         Some(_) => speed,
         None => format!("{speed}\n{}", outcome.totals.compare(args.mapping.namespace.as_ref(), outcome.entries_after)),
@@ -210,6 +223,7 @@ fn check_outcome(args: &ImportArgs, info: &SourceInfo, outcome: &Outcome) -> Res
     if let Some(problem) = &outcome.problem {
         return Err(CommandError::Failed(format!("the import ended early: {problem}; run it again to complete it")));
     }
+
     let totals = &outcome.totals;
     let expected = info.rows.unwrap_or(totals.source_rows);
     let handled = totals.written + totals.failed;
@@ -218,6 +232,7 @@ fn check_outcome(args: &ImportArgs, info: &SourceInfo, outcome: &Outcome) -> Res
             "the source has {expected} rows, but {handled} were imported or rejected; check it, and import it again"
         )));
     }
+
     totals.require_no_failures(args.rejects.as_deref())
 }
 
@@ -237,6 +252,7 @@ pub(crate) fn format_rejection(problem: &Problem) -> String {
         Some(field) => format!("{code}: field `{field}`: {detail}"),
         None => problem.to_string(),
     };
+
     let text = to_single_line(&text, None);
     let position_suffix = " at line 1 column ";
     text.trim_end_matches(|c: char| c.is_ascii_digit()).strip_suffix(position_suffix).unwrap_or(&text).to_owned()
@@ -249,6 +265,7 @@ pub(crate) fn progress_bar(expected: Option<u64>) -> ProgressBar {
         Some(expected) => (ProgressBar::new(expected), "{bar:40} {human_pos}/{human_len} rows, {per_sec}, {eta} left"),
         None => (ProgressBar::no_length(), "{spinner} {human_pos} rows, {per_sec}"),
     };
+
     bar.set_style(ProgressStyle::with_template(template).expect("the progress templates are valid"));
     bar
 }

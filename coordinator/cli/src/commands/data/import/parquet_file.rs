@@ -33,11 +33,13 @@ pub(super) fn open(path: &Path) -> io::Result<TabularInput> {
     let reader = catch_panic(|| SerializedFileReader::new(file)).map_err(|reason| {
         io::Error::other(format!("the file is truncated or is not Parquet ({reason}); copy it again"))
     })?;
+
     for chunk in reader.metadata().row_groups().iter().flat_map(|group| group.columns()) {
         if matches!(chunk.compression(), Compression::BROTLI(_) | Compression::LZO) {
             return Err(io::Error::other(format!("Brotli and LZO compression are not supported; {REWRITE_HINT}")));
         }
     }
+
     let metadata = reader.metadata().file_metadata();
     let rows = u64::try_from(metadata.num_rows()).ok();
     let root = metadata.schema_descr().root_schema_ptr();
@@ -48,6 +50,7 @@ pub(super) fn open(path: &Path) -> io::Result<TabularInput> {
             schema.vector_columns.push(column.name().to_owned());
         }
     }
+
     let mut reader = RowIter::from_file_into(Box::new(reader));
     let records = (1_u64..).map_while(move |position| {
         let cells = catch_panic(|| Ok(reader.next().transpose()?.map(|row| to_cells(&row, &root))));
@@ -58,6 +61,7 @@ pub(super) fn open(path: &Path) -> io::Result<TabularInput> {
             ImportInputError::ReadRow { row: position, source: io::Error::other(message) }
         }))
     });
+
     Ok(TabularInput { schema, rows, records: Box::new(records) })
 }
 
@@ -73,9 +77,11 @@ fn catch_panic<T>(read: impl FnOnce() -> Result<T, ParquetError>) -> Result<T, S
             }
         }));
     });
+
     IS_CATCHING.set(true);
     let result = panic::catch_unwind(AssertUnwindSafe(read));
     IS_CATCHING.set(false);
+
     match result {
         Ok(result) => result.map_err(|error| error.to_string()),
         Err(payload) => Err(payload.downcast::<String>().map_or_else(|_| "invalid data".to_owned(), |text| *text)),
@@ -104,10 +110,13 @@ fn logical_type(column: &Type) -> Option<&LogicalType> {
 
 fn is_float_list(column: &Type) -> bool {
     let element = element(column);
-    column.get_basic_info().converted_type() == parquet::basic::ConvertedType::LIST
-        && element.is_primitive()
-        && (matches!(element.get_physical_type(), PhysicalType::FLOAT | PhysicalType::DOUBLE)
-            || logical_type(element) == Some(&LogicalType::Float16))
+    let is_list = column.get_basic_info().converted_type() == parquet::basic::ConvertedType::LIST;
+    if !is_list || !element.is_primitive() {
+        return false;
+    }
+
+    matches!(element.get_physical_type(), PhysicalType::FLOAT | PhysicalType::DOUBLE)
+        || logical_type(element) == Some(&LogicalType::Float16)
 }
 
 /// Serializes a value as JSON. The row reader drops some logical types, so `column` supplies them.
@@ -120,6 +129,7 @@ impl Serialize for TypedField<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let has_type = |expected: LogicalType| logical_type(self.column) == Some(&expected);
         let is_nanos = || [true, false].into_iter().any(|utc| has_type(LogicalType::timestamp(utc, TimeUnit::NANOS)));
+
         match self.field {
             Field::Null => serializer.serialize_none(),
             Field::Bool(value) => value.serialize(serializer),
@@ -182,10 +192,11 @@ fn serialize_float<S: Serializer>(value: impl Serialize + Into<f64> + Copy, seri
 fn serialize_time<S: Serializer>(count: i64, unit_nanos: i128, serializer: S) -> Result<S::Ok, S::Error> {
     let nanos = i128::from(count) * unit_nanos;
     let is_in_range = (Timestamp::MIN.as_nanosecond()..=Timestamp::MAX.as_nanosecond()).contains(&nanos);
-    match is_in_range.then(|| Timestamp::from_nanosecond(nanos)) {
-        Some(Ok(time)) => time.to_string().serialize(serializer),
-        Some(Err(_)) | None => count.serialize(serializer),
+    if is_in_range && let Ok(time) = Timestamp::from_nanosecond(nanos) {
+        return time.to_string().serialize(serializer);
     }
+
+    count.serialize(serializer)
 }
 
 /// Serializes `text` verbatim if it is JSON, and otherwise as a string.

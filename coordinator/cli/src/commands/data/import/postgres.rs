@@ -68,6 +68,7 @@ pub(super) async fn open(address: &str, table: &str) -> Result<TabularInput, Com
     let failed = |error: tokio_postgres::Error| {
         CommandError::Failed(format!("failed to read table {table}: {}", error_chain(&error)))
     };
+
     client.batch_execute(BEGIN).await.map_err(failed)?;
     client.batch_execute(AVOID_RUVECTOR_INDEXES).await.map_err(failed)?;
     let Some((schema, query)) = plan_query(&client, table).await.map_err(failed)? else {
@@ -76,21 +77,25 @@ pub(super) async fn open(address: &str, table: &str) -> Result<TabularInput, Com
              names that have capital letters or hyphens"
         )));
     };
+
     let count_query = format!("select count(*) from ({query}) source_row");
     let count: i64 = client.query_one(count_query.as_str(), &[]).await.map_err(failed)?.get(0);
+
     let row_query = format!("select to_json(source_row.*)::text from ({query}) source_row");
     let mut rows = Box::pin(client.query_raw(row_query.as_str(), Vec::<String>::new()).await.map_err(failed)?);
     let runtime = Handle::current();
     let records = (1_u64..).map_while(move |position| {
         // The connection stays open for as long as its client exists.
         let _client = &client;
-        Some(match runtime.block_on(rows.next())? {
+        let record = match runtime.block_on(rows.next())? {
             Ok(row) => Ok(Record::from_json(position, row.get::<_, &str>(0).as_bytes())),
             Err(error) => {
                 Err(ImportInputError::ReadRow { row: position, source: io::Error::other(error_chain(&error)) })
             }
-        })
+        };
+        Some(record)
     });
+
     Ok(TabularInput { schema, rows: u64::try_from(count).ok(), records: Box::new(records) })
 }
 
@@ -100,11 +105,17 @@ async fn plan_query(client: &Client, table: &str) -> Result<Option<(Schema, Stri
         return Ok(None);
     };
     let oid: u32 = found.get(0);
-    let (quoted_table, table_name, quoted_schema): (&str, &str, &str) = (found.get(1), found.get(2), found.get(3));
+    let quoted_table: &str = found.get(1);
+    let table_name: &str = found.get(2);
+    let quoted_schema: &str = found.get(3);
+
     let mut schema = Schema::default();
     let mut expressions = Vec::new();
     for column in client.query(LIST_COLUMNS, &[&oid]).await? {
-        let (name, type_name, is_key): (String, &str, bool) = (column.get(0), column.get(1), column.get(2));
+        let name: String = column.get(0);
+        let type_name: &str = column.get(1);
+        let is_key: bool = column.get(2);
+
         let is_extension_type = EXTENSION_VECTOR_TYPES.contains(&type_name);
         expressions.push(escape_identifier(&name) + if is_extension_type { "::text" } else { "" });
         if is_extension_type || ARRAY_VECTOR_TYPES.contains(&type_name) {
@@ -115,6 +126,7 @@ async fn plan_query(client: &Client, table: &str) -> Result<Option<(Schema, Stri
         }
         schema.columns.push(name);
     }
+
     let has = |name: &str| schema.columns.iter().any(|column| column == name);
     if table_name == "langchain_pg_embedding" && has("collection_id") {
         // Tables from before langchain-postgres have `custom_id` and `uuid` instead of `id`.
@@ -126,9 +138,11 @@ async fn plan_query(client: &Client, table: &str) -> Result<Option<(Schema, Stri
         let columns = PGVECTOR_LAYOUT.iter().map(|(_, name)| (*name).to_owned()).collect();
         return Ok(Some((Schema { columns, langchain_layout: PGVECTOR_LAYOUT, ..Schema::default() }, query)));
     }
+
     if has("langchain_id") && has("content") && has("embedding") {
         schema.langchain_layout = PGVECTOR_STORE_LAYOUT;
     }
+
     Ok(Some((schema, format!("select {} from {quoted_table}", expressions.join(", ")))))
 }
 
@@ -146,9 +160,11 @@ fn parse_address(address: &str) -> Result<Address, CommandError> {
             characters, or pass the password in PGPASSWORD";
         CommandError::Usage(message.to_owned())
     };
+
     if address.matches('@').count() > 1 {
         return Err(invalid());
     }
+
     let (base, query) = address.rsplit_once('?').filter(|(_, query)| !query.contains('@')).unwrap_or((address, ""));
     let mut ssl_mode = None;
     let mut ssl_root_cert = None;
@@ -160,6 +176,7 @@ fn parse_address(address: &str) -> Result<Address, CommandError> {
             Some(_) | None => others.push(parameter),
         }
     }
+
     let url = format!("postgresql://{base}?{}", others.join("&"));
     let config = url.trim_end_matches('?').parse::<Config>().map_err(|_| invalid())?;
     Ok(Address { config, ssl_mode, ssl_root_cert })
@@ -168,15 +185,21 @@ fn parse_address(address: &str) -> Result<Address, CommandError> {
 /// Connects like libpq, except that TLS always verifies the server's certificate and host name.
 async fn connect(address: &str) -> Result<Client, CommandError> {
     let Address { mut config, ssl_mode, ssl_root_cert } = parse_address(address)?;
-    if let (None, Ok(user)) = (config.get_user(), env::var("PGUSER")) {
+
+    if config.get_user().is_none()
+        && let Ok(user) = env::var("PGUSER")
+    {
         config.user(user);
     }
-    if let (None, Ok(password)) = (config.get_password(), env::var("PGPASSWORD")) {
+    if config.get_password().is_none()
+        && let Ok(password) = env::var("PGPASSWORD")
+    {
         config.password(password);
     }
     if config.get_connect_timeout().is_none() {
         config.connect_timeout(CONNECT_TIMEOUT);
     }
+
     let roots = match ssl_root_cert.or_else(|| env::var("PGSSLROOTCERT").ok()) {
         Some(file) if file != "system" => TrustRoots::File(file.into()),
         Some(_) | None => TrustRoots::System,
@@ -189,6 +212,7 @@ async fn connect(address: &str) -> Result<Client, CommandError> {
             return Err(CommandError::Usage("sslmode must be disable, prefer, require or verify-full".to_owned()));
         }
     };
+
     let mut failures = Vec::new();
     for mode in modes {
         let (label, tls) = if *mode == SslMode::Disable {
@@ -208,6 +232,7 @@ async fn connect(address: &str) -> Result<Client, CommandError> {
         };
         failures.push(format!("{label}: {reason}"));
     }
+
     Err(CommandError::Failed(format!(
         "failed to connect to the source database ({}); check the URL and PGPASSWORD, and pass a private CA as \
          sslrootcert=FILE",

@@ -139,10 +139,12 @@ impl ImportReader {
                 break;
             }
         }
+
         let line = self.lines_read;
         if let Some(vectors) = &mut self.vectors {
             vectors.skip(entries).map_err(|source| ImportInputError::Read { line, source })?;
         }
+
         self.lines_consumed = line;
         Ok(line)
     }
@@ -167,17 +169,20 @@ impl ImportReader {
     pub(crate) fn next_chunk(&mut self) -> Result<Option<Bytes>, ImportInputError> {
         let mut chunk = Vec::new();
         let started = Instant::now();
+
         while chunk.len() < CHUNK_BYTES && !self.at_eof && self.remaining != Some(0) {
             let Some(line) = self.next_entry_line()? else {
                 self.at_eof = true;
                 break;
             };
+
             self.remaining = self.remaining.map(|remaining| remaining - 1);
             self.append_entry(line, &mut chunk)?;
             if started.elapsed() >= CHUNK_FLUSH_INTERVAL {
                 break;
             }
         }
+
         Ok((!chunk.is_empty()).then(|| chunk.into()))
     }
 
@@ -186,6 +191,7 @@ impl ImportReader {
         let Some((number, line)) = self.next_raw_line()? else {
             return Ok(None);
         };
+
         let mut entry = Vec::with_capacity(line.len() + 1);
         self.lines_consumed = number;
         self.append_entry(line, &mut entry)?;
@@ -200,9 +206,11 @@ impl ImportReader {
 
     fn append_entry(&mut self, line: Vec<u8>, chunk: &mut Vec<u8>) -> Result<(), ImportInputError> {
         let vector = self.next_vector()?;
+
         // Forward the preceding blank lines, so that the coordinator's line numbers match the file.
         chunk.extend((self.lines_consumed + 1..self.lines_read).map(|_| b'\n'));
         self.lines_consumed = self.lines_read;
+
         match serde_json::from_slice::<PlainJson<Map<String, Value>>>(&line) {
             Ok(PlainJson(mut entry)) if exact_number::find_in_metadata(&line).is_none() => {
                 normalize_entry(&mut entry);
@@ -218,6 +226,7 @@ impl ImportReader {
             // The coordinator rejects it with its line number.
             Ok(_) | Err(_) => chunk.extend(&line),
         }
+
         chunk.push(b'\n');
         Ok(())
     }
@@ -244,10 +253,12 @@ impl ImportReader {
                     None => Ok(None),
                 };
             };
+
             self.lines_read += 1;
             if line.iter().all(u8::is_ascii_whitespace) {
                 continue;
             }
+
             self.entries_read += 1;
             return match vectors.filter(|vectors| *vectors < self.entries_read) {
                 Some(vectors) => Err(ImportInputError::CountMismatch { vectors, entries: None }),
@@ -264,20 +275,24 @@ impl ImportReader {
         if self.lines.by_ref().take(limit as u64).read_until(b'\n', &mut line)? == 0 {
             return Ok(None);
         }
+
         let has_newline = line.pop_if(|last| *last == b'\n').is_some();
         if !has_newline && line.len() == limit {
-            if self.lines.by_ref().take(MAX_SKIPPED_BYTES).skip_until(b'\n')? as u64 == MAX_SKIPPED_BYTES {
+            let skipped = self.lines.by_ref().take(MAX_SKIPPED_BYTES).skip_until(b'\n')?;
+            if skipped as u64 == MAX_SKIPPED_BYTES {
                 return Err(io::Error::other("no end of line found; each entry must be on its own line"));
             }
         } else if self.lines_read == 0 && line.starts_with(UTF8_BOM) {
             line.drain(..UTF8_BOM.len());
         }
+
         if self.lines_read == 0 && UTF16_BOMS.iter().any(|bom| line.starts_with(bom)) {
             return Err(io::Error::other("the input is UTF-16; convert it with `iconv -f utf-16 -t utf-8`"));
         }
         if !has_newline && line.len() < limit && is_incomplete_object(&line) {
             return Err(io::Error::other("the input is truncated in the middle of an entry; copy it again"));
         }
+
         Ok(Some(line))
     }
 }
@@ -302,11 +317,11 @@ pub(crate) fn open_maybe_gzipped(input: impl Read + Send + 'static) -> io::Resul
     let mut input = BufReader::with_capacity(CHUNK_BYTES, input);
     // One read from a file or from a pipe's first write is enough to get both magic bytes.
     let is_gzipped = input.fill_buf()?.starts_with(&GZIP_MAGIC);
-    Ok(if is_gzipped {
-        Box::new(BufReader::with_capacity(CHUNK_BYTES, MultiGzDecoder::new(input)))
-    } else {
-        Box::new(input)
-    })
+    if !is_gzipped {
+        return Ok(Box::new(input));
+    }
+
+    Ok(Box::new(BufReader::with_capacity(CHUNK_BYTES, MultiGzDecoder::new(input))))
 }
 
 /// Adapts an entry to the import API: removes null and server-assigned fields, and uses `text` as

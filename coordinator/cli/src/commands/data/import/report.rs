@@ -57,9 +57,11 @@ impl Totals {
         let rows = pluralize(self.source_rows, "row");
         let source = format!("source: {rows}, {written} imported{}, {failed} rejected", self.vector_note());
         let scope = namespace.map_or_else(|| "collection".to_owned(), |namespace| format!("namespace {namespace}"));
+
         let (Some(before), Some(after)) = (self.entries_before, entries_after) else {
             return format!("{source}\n{scope}: not counted, because the count timed out or was not permitted");
         };
+
         let note = match after.checked_sub(before).and_then(|added| written.checked_sub(added)) {
             Some(0) => String::new(),
             Some(rows) => format!("; {} replaced an entry with the same namespace and key", pluralize(rows, "row")),
@@ -76,6 +78,7 @@ impl Totals {
                 print_stderr(to_single_line(&format!("  {}: {}", error.pointer, error.detail), None));
             }
         }
+
         let unlisted = self.failed.saturating_sub(self.first_failures.len() as u64);
         if unlisted > 0 {
             print_stderr(format_args!("… and {unlisted} more"));
@@ -87,11 +90,13 @@ impl Totals {
         if self.failed == 0 {
             return Ok(());
         }
+
         let mut message = format!("{} failed; ", pluralize(self.failed, "row"));
         match rejects {
             Some(path) => message.push_str(&format!("see {}", path.display())),
             None => message.push_str("to save all rejected rows, pass --rejects FILE"),
         }
+
         let symptoms = ["unknown field", "missing field", "requires a vector"];
         let mut details = self.first_failures.iter().map(|failure| &failure.problem.detail);
         if details.any(|detail| symptoms.iter().any(|symptom| detail.contains(symptom))) {
@@ -100,6 +105,7 @@ impl Totals {
                  and --namespace, and the remaining fields become metadata",
             );
         }
+
         Err(CommandError::Failed(message))
     }
 }
@@ -113,6 +119,7 @@ pub(super) fn find_problem(row: &Row, settings: Option<&CollectionSettings>) -> 
     if row.line.len() > MAX_IMPORT_LINE_BYTES {
         return Some(Problem::invalid("", format!("the line is longer than {MAX_IMPORT_LINE_BYTES} bytes")));
     }
+
     check_import_line(settings?, &row.line).err().map(|problem| *problem)
 }
 
@@ -135,6 +142,7 @@ impl RejectsFile {
             }
             Ok(file)
         };
+
         let file = open().map_err(|source| CommandError::File { operation: "write", path: path.to_owned(), source })?;
         Ok(Self { file, path: path.to_owned(), unit, len_bytes })
     }
@@ -150,6 +158,7 @@ impl RejectsFile {
         record.insert("reason".to_owned(), to_cell(&format_rejection(problem)));
         let entry = entry.map_or_else(|| to_cell(&String::from_utf8_lossy(&row.line)), |entry| to_cell(&entry));
         record.insert("entry".to_owned(), entry);
+
         let line = format!("{}\n", to_cell(&record));
         self.len_bytes += line.len() as u64;
         let written = self.file.write_all(line.as_bytes());

@@ -91,25 +91,11 @@ impl ImportSource {
     /// rows, because one missing row would pair all later entries with the wrong vectors.
     pub(super) async fn open(args: &ImportArgs) -> Result<Self, CommandError> {
         let input = open_input(args).await?;
-        let open_vectors = || args.vectors.as_deref().map(|path| VectorReader::open(path).map_err(read_error(path)));
-        let mut vectors = open_vectors().transpose()?;
+        let mut vectors = open_vectors(args)?;
         let mut options = args.mapping.clone();
+
         let mut table = match input {
-            Input::Native(mut reader) => {
-                let (rows, dimensions) = vectors.as_ref().map(|file| (file.rows(), file.dimensions())).unzip();
-                // A pipe can be read only once, so its mismatch is detected at the end.
-                if is_regular_file(&args.source)
-                    && let Some(vectors) = open_vectors().transpose()?
-                {
-                    let lines = ImportReader::open(&args.source).map_err(read_error(&args.source))?;
-                    lines.with_vectors(vectors).check_vector_count()?;
-                }
-                if let Some(vectors) = vectors {
-                    reader = reader.with_vectors(vectors);
-                }
-                let info = SourceInfo { rows, unit: "line", mapping: Vec::new(), dimensions };
-                return Ok(Self::new(RowReader::Native(reader), info, args));
-            }
+            Input::Native(reader) => return Self::from_native(reader, vectors, args),
             Input::Tabular(table) => table,
             Input::Vectors(_) if vectors.is_some() => {
                 return Err(CommandError::Usage("the source is a vector file already; omit --vectors".to_owned()));
@@ -119,6 +105,7 @@ impl ImportSource {
                 table::without_columns(vectors.insert(file).rows())
             }
         };
+
         if let Some(vectors) = &vectors {
             if table.rows.is_none()
                 && is_regular_file(&args.source)
@@ -130,6 +117,7 @@ impl ImportSource {
                 return Err(ImportInputError::CountMismatch { vectors: vectors.rows(), entries: table.rows }.into());
             }
         }
+
         let TabularInput { schema, rows, records } = table;
         let mapping = Mapping::resolve(&options, &schema).map_err(CommandError::Usage)?;
         let vector_file = vectors.as_ref().map(|_| args.vector_path().display().to_string());
@@ -139,8 +127,36 @@ impl ImportSource {
             mapping: mapping.describe(&schema, vector_file.as_deref()),
             dimensions: vectors.as_ref().map(VectorReader::dimensions),
         };
+
         let reader = MappedReader { records, mapping, vectors, rows_read: 0 };
         Ok(Self::new(RowReader::Mapped(Box::new(reader)), info, args))
+    }
+
+    /// Pairs JSON Lines that need no mapping with their vector file, if there is one.
+    fn from_native(
+        mut reader: ImportReader,
+        vectors: Option<VectorReader>,
+        args: &ImportArgs,
+    ) -> Result<Self, CommandError> {
+        // A pipe can be read only once, so its mismatch is detected at the end.
+        if is_regular_file(&args.source)
+            && let Some(vectors) = open_vectors(args)?
+        {
+            let lines = ImportReader::open(&args.source).map_err(read_error(&args.source))?;
+            lines.with_vectors(vectors).check_vector_count()?;
+        }
+
+        let info = SourceInfo {
+            rows: vectors.as_ref().map(VectorReader::rows),
+            unit: "line",
+            mapping: Vec::new(),
+            dimensions: vectors.as_ref().map(VectorReader::dimensions),
+        };
+        if let Some(vectors) = vectors {
+            reader = reader.with_vectors(vectors);
+        }
+
+        Ok(Self::new(RowReader::Native(reader), info, args))
     }
 
     fn new(reader: RowReader, mut info: SourceInfo, args: &ImportArgs) -> Self {
@@ -172,6 +188,7 @@ impl ImportSource {
         if self.remaining == 0 {
             return Ok(None);
         }
+
         let row = match &mut self.reader {
             RowReader::Native(reader) => reader.next_entry()?.map(|(position, line)| Row::new(position, line, None)),
             RowReader::Mapped(reader) => reader.next_record()?.map(|(record, vector)| {
@@ -180,6 +197,7 @@ impl ImportSource {
                 Row::new(position, line, error)
             }),
         };
+
         self.remaining = if row.is_some() { self.remaining - 1 } else { 0 };
         Ok(row)
     }
@@ -191,6 +209,7 @@ impl MappedReader {
         let record = self.records.next().transpose()?;
         self.rows_read += u64::from(record.is_some());
         let row = self.rows_read;
+
         let mut vector = None;
         if let Some(vectors) = &mut self.vectors {
             vector = vectors.next_base64().map_err(|source| ImportInputError::ReadRow { row, source })?;
@@ -199,13 +218,21 @@ impl MappedReader {
                 return Err(ImportInputError::CountMismatch { vectors: vectors.rows(), entries });
             }
         }
+
         Ok(record.map(|record| (record, vector)))
     }
+}
+
+/// Opens the file of `--vectors`, if the option is set.
+fn open_vectors(args: &ImportArgs) -> Result<Option<VectorReader>, CommandError> {
+    let Some(path) = args.vectors.as_deref() else { return Ok(None) };
+    VectorReader::open(path).map(Some).map_err(read_error(path))
 }
 
 async fn open_input(args: &ImportArgs) -> Result<Input, CommandError> {
     let usage = |message: &str| Err(CommandError::Usage(message.to_owned()));
     let name = args.source.to_string_lossy();
+
     match (name.split_once("://"), args.table.as_deref()) {
         (Some((scheme, _)), _) if !postgres::is_postgres_scheme(scheme) => {
             usage("only postgres:// URLs are supported; download the file first")
@@ -231,10 +258,12 @@ fn open_file(args: &ImportArgs) -> Result<Input, CommandError> {
         File::open(path).and_then(open_maybe_gzipped)
     };
     let mut input = input.map_err(&failed)?;
+
     let head =
         input.fill_buf().map_err(explain_early_end).map_err(|source| ImportInputError::Read { line: 1, source })?;
     let format = args.format.map_or_else(|| format::detect(path, head), Ok);
     let format = format.map_err(|message| failed(io::Error::other(message)))?;
+
     let is_seekable = is_regular_file(path) && path.extension().is_none_or(|extension| extension != "gz");
     Ok(match format {
         Format::Jsonl if args.mapping == MappingOptions::default() => {

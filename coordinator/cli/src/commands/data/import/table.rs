@@ -79,9 +79,12 @@ pub(super) fn from_json_lines(mut reader: ImportReader) -> Result<TabularInput, 
     let lines = iter::from_fn(move || reader.next_raw_line().transpose()).fuse();
     let mut records = lines.map(|line| line.map(|(number, json)| Record::from_json(number, &json)));
     let sample = records.by_ref().take(SAMPLE_ROWS).collect::<Result<Vec<Record>, _>>()?;
+
     let columns: BTreeSet<&String> = sample.iter().flat_map(|record| record.cells.keys()).collect();
     let schema = Schema { columns: columns.into_iter().cloned().collect(), is_open: true, ..Schema::default() };
-    Ok(TabularInput { schema, rows: None, records: Box::new(sample.into_iter().map(Ok).chain(records)) })
+
+    let records = sample.into_iter().map(Ok).chain(records);
+    Ok(TabularInput { schema, rows: None, records: Box::new(records) })
 }
 
 /// Returns a table of `rows` rows without columns, to pair with a vector file.

@@ -69,6 +69,7 @@ pub(super) async fn run(
         Some(file) if !args.restart => file.load(client, args.rejects.as_deref()).await,
         Some(_) | None => None,
     };
+
     let (mut totals, rejects_bytes) = saved.map(|saved| (saved.totals, saved.rejects_bytes)).unwrap_or_default();
     if totals.source_rows > 0 {
         let rows = pluralize(totals.source_rows, "row");
@@ -78,6 +79,7 @@ pub(super) async fn run(
         checkpoint.iter().for_each(CheckpointFile::remove);
         totals.entries_before = count_entries(args, client, None).await;
     }
+
     let rejects = args.rejects.as_deref().map(|path| RejectsFile::open(path, source.info.unit, rejects_bytes));
     let mut transfer = Transfer {
         client,
@@ -87,21 +89,25 @@ pub(super) async fn run(
         checkpoint,
         outcome: Outcome { done: true, resumed: totals.written, totals, ..Outcome::default() },
     };
+
     // The coordinator aborts an idle request, so skip rows before the first one starts.
     let source = run_blocking(move || Ok(source.seek().map(|()| source)?)).await?;
     let bar = progress_bar(source.info.rows).with_position(transfer.outcome.totals.source_rows);
     let result = transfer.send_all(source, &bar).await;
     bar.finish_and_clear();
+
     let mut outcome = transfer.outcome;
     if result.is_err() && outcome.totals.source_rows > 0 {
         let rows = pluralize(outcome.totals.source_rows, "row");
         print_stderr(format_args!("{rows} were completed before the request that failed"));
     }
     result?;
+
     if outcome.problem.is_none() {
         transfer.checkpoint.iter().for_each(CheckpointFile::remove);
         outcome.entries_after = count_entries(args, client, outcome.session.as_deref()).await;
     }
+
     Ok(outcome)
 }
 
@@ -109,10 +115,9 @@ pub(super) async fn run(
 /// fails.
 async fn count_entries(args: &ImportArgs, client: &Client, session: Option<&str>) -> Option<u64> {
     let request = client.request(Method::POST, &path::collection(&args.collection.collection, "/entries/count"));
-    let response = with_session(request.json(&serde_json::json!({ "namespace": args.mapping.namespace })), session)
-        .send()
-        .await
-        .ok()?;
+    let request = request.json(&serde_json::json!({ "namespace": args.mapping.namespace }));
+
+    let response = with_session(request, session).send().await.ok()?;
     response.json::<CountResponse>().ok().map(|response| response.count)
 }
 
@@ -123,11 +128,13 @@ impl Transfer<'_> {
             let max_rows = start.clamp(MIN_SEGMENT_ROWS, MAX_SEGMENT_ROWS);
             let segment = Segment::new(source, self.settings.clone(), self.rejects.is_some(), max_rows);
             let on_progress = |line: &ImportProgress| bar.set_position(start + line.written + line.failed);
+
             let session = self.outcome.session.as_deref();
             let written = self.outcome.totals.written;
             let (progress, segment) =
                 upload_to(self.client, &self.import_path, session, written, segment, Segment::next_chunk, on_progress)
                     .await?;
+
             self.outcome.totals.written += progress.written;
             self.outcome.totals.failed += progress.failed;
             self.outcome.session = progress.session.clone().or(self.outcome.session.take());
@@ -135,12 +142,14 @@ impl Transfer<'_> {
                 self.outcome.problem = progress.problem;
                 return Ok(());
             }
+
             let segment = segment.ok_or_else(|| CommandError::Failed("the source's reader stopped".to_owned()))?;
             self.record_rejections(&segment, progress).await?;
             self.outcome.totals.source_rows += segment.rows_read();
             if segment.at_end {
                 return Ok(());
             }
+
             if let Some(checkpoint) = &self.checkpoint {
                 let rejects_bytes = self.rejects.as_ref().map_or(0, |rejects| rejects.len_bytes);
                 let session = self.outcome.session.as_deref();
@@ -166,10 +175,13 @@ impl Transfer<'_> {
                 rejected.extend(match_failures(rows, self.resend(rows).await?));
             }
         }
-        let without_vector = segment.sent.iter().filter(|row| row.has_null_vector).count()
-            - rejected.iter().filter(|(row, _)| row.has_null_vector).count();
+
+        let sent_without_vector = segment.sent.iter().filter(|row| row.has_null_vector).count();
+        let rejected_without_vector = rejected.iter().filter(|(row, _)| row.has_null_vector).count();
+        let without_vector = sent_without_vector - rejected_without_vector;
         // Without `--rejects`, some rows that the API key may not write can be unlisted.
         self.outcome.totals.without_vector += written.min(without_vector as u64);
+
         rejected.extend(segment.rejected.iter().map(|(row, problem)| (row, problem.clone())));
         rejected.sort_by_key(|(row, _)| row.position);
         self.outcome.totals.failed += segment.rejected.len() as u64;
@@ -179,6 +191,7 @@ impl Transfer<'_> {
             }
             self.outcome.totals.list_failure(row.position, problem);
         }
+
         Ok(())
     }
 
@@ -186,6 +199,7 @@ impl Transfer<'_> {
         let lines: Vec<&[u8]> = rows.iter().map(|row| row.line.as_slice()).collect();
         let body = Some(Bytes::from(lines.join(&b'\n')));
         let take = |body: &mut Option<Bytes>| Ok::<_, ImportInputError>(body.take());
+
         let (progress, _) =
             upload_to(self.client, &self.import_path, None, self.outcome.totals.written, body, take, |_| {}).await?;
         match &progress.problem {
@@ -197,8 +211,15 @@ impl Transfer<'_> {
 
 /// Pairs the failures of a request with the rows that it sent.
 fn match_failures(sent: &[Row], progress: ImportProgress) -> Vec<(&Row, Problem)> {
-    let failures = progress.first_failures.into_iter().flatten();
-    failures.filter_map(|failure| Some((sent.get((failure.line as usize).checked_sub(1)?)?, failure.problem))).collect()
+    let mut matched = Vec::new();
+    for failure in progress.first_failures.into_iter().flatten() {
+        let index = (failure.line as usize).checked_sub(1);
+        if let Some(row) = index.and_then(|index| sent.get(index)) {
+            matched.push((row, failure.problem));
+        }
+    }
+
+    matched
 }
 
 /// The rows of one request.
@@ -221,10 +242,17 @@ struct Segment {
 
 impl Segment {
     fn new(source: ImportSource, settings: CollectionSettings, saves_rejects: bool, max_rows: u64) -> Self {
-        let sent = Vec::new();
-        let rejected = Vec::new();
-        let last_line = Vec::new();
-        Self { source, settings, saves_rejects, max_rows, sent, rejected, retained_bytes: 0, last_line, at_end: false }
+        Self {
+            source,
+            settings,
+            saves_rejects,
+            max_rows,
+            sent: Vec::new(),
+            rejected: Vec::new(),
+            retained_bytes: 0,
+            last_line: Vec::new(),
+            at_end: false,
+        }
     }
 
     fn rows_read(&self) -> u64 {
@@ -235,11 +263,13 @@ impl Segment {
     fn next_chunk(&mut self) -> Result<Option<Bytes>, ImportInputError> {
         let mut chunk = Vec::new();
         let started = Instant::now();
+
         while !self.at_end && self.rows_read() < self.max_rows && self.retained_bytes < MAX_RETAINED_BYTES {
             let Some(mut row) = self.source.next_row()? else {
                 self.at_end = true;
                 break;
             };
+
             // A row without a vector is validated so that it is counted only if it is imported.
             let settings = (self.saves_rejects || row.has_null_vector).then_some(&self.settings);
             if let Some(problem) = find_problem(&row, settings) {
@@ -252,10 +282,12 @@ impl Segment {
                 self.retained_bytes += row.line.len();
                 self.sent.push(row);
             }
+
             if chunk.len() >= CHUNK_BYTES || (!chunk.is_empty() && started.elapsed() >= CHUNK_FLUSH_INTERVAL) {
                 break;
             }
         }
+
         Ok((!chunk.is_empty()).then(|| chunk.into()))
     }
 }

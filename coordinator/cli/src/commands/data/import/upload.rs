@@ -43,7 +43,8 @@ pub(crate) async fn upload(
     on_progress: impl FnMut(&ImportProgress),
 ) -> Result<ImportProgress, CommandError> {
     let request_path = path::collection(collection, "/import");
-    Ok(upload_to(client, &request_path, None, 0, reader, ImportReader::next_chunk, on_progress).await?.0)
+    let (last, _) = upload_to(client, &request_path, None, 0, reader, ImportReader::next_chunk, on_progress).await?;
+    Ok(last)
 }
 
 /// Returns the next chunk of lines from an input, or `None` at its end.
@@ -68,9 +69,11 @@ pub(crate) async fn upload_to<I: Send + 'static>(
         let failure = Arc::clone(&failure);
         move || read_chunks(input, next_chunk, &sender, &failure)
     });
+
+    let body = stream::poll_fn(move |context| chunks.poll_recv(context));
     let request = client.request(Method::POST, request_path).header("content-type", "application/x-ndjson");
-    let request =
-        with_session(request, session).streaming_body(stream::poll_fn(move |context| chunks.poll_recv(context)));
+    let request = with_session(request, session).streaming_body(body);
+
     let mut written = 0;
     let track_progress = |line: &ImportProgress| {
         written = line.written;
@@ -80,16 +83,19 @@ pub(crate) async fn upload_to<I: Send + 'static>(
         Ok(response) => read_progress(client, response, track_progress).await,
         Err(error) => Err(error.into()),
     };
+
     // A read error aborts the request, so report it instead of the resulting request error.
     if let Some(InputFailure { error, has_sent }) = failure.get() {
         let written = written_before + written;
         return Err(explain_input_error(error, (*has_sent || written > 0).then_some(written)));
     }
     let last = outcome?;
+
     // The response is complete, so the coordinator either consumed all input or aborted the import.
     // After an abort the reader may still be blocked on its input, so do not wait for it.
     let reader_done = reader_task.is_finished() || last.problem.is_none();
-    Ok((last, if reader_done { reader_task.await.ok().flatten() } else { None }))
+    let input = if reader_done { reader_task.await.ok().flatten() } else { None };
+    Ok((last, input))
 }
 
 /// Adds the number of confirmed entries and the next step to an error. `written` is `None` if
@@ -103,6 +109,7 @@ pub(super) fn explain_input_error(error: &ImportInputError, written: Option<u64>
             "they may have the wrong vectors, so import them again from matching files"
         }
     };
+
     CommandError::Failed(match written {
         None => format!("{cause}; no entries were written; {hint}"),
         Some(0) => format!("{cause}; earlier entries may have been written; {hint}"),
@@ -158,12 +165,14 @@ async fn read_progress(
 ) -> Result<ImportProgress, CommandError> {
     let mut buffer = BytesMut::new();
     let mut last: Option<ImportProgress> = None;
+
     while let Some(chunk) = response.chunk().await.transpose() {
         let Ok(data) = chunk else {
             buffer.clear();
             break;
         };
         buffer.extend_from_slice(&data);
+
         while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
             let line = buffer.split_to(end + 1);
             if !line.iter().all(u8::is_ascii_whitespace) {
@@ -172,13 +181,16 @@ async fn read_progress(
                 last = Some(parsed);
             }
         }
+
         if buffer.len() > MAX_PROGRESS_LINE_BYTES {
             return Err(CommandError::invalid_stream(client, "a progress line is too long"));
         }
     }
+
     if !buffer.iter().all(u8::is_ascii_whitespace) {
         last = Some(parse_progress(client, &buffer)?);
     }
+
     match last {
         Some(last) if last.done => Ok(last),
         Some(_) | None => {

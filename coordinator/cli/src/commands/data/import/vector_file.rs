@@ -71,6 +71,7 @@ impl VectorReader {
         let file = File::open(path)?;
         let len_bytes = file.metadata()?.len();
         let mut reader = BufReader::new(file);
+
         let layout = match format {
             Format::Npy => read_npy_header(&mut reader)?,
             Format::Fvecs => {
@@ -85,6 +86,7 @@ impl VectorReader {
                 return Err(invalid("expected .npy, .fvecs or f16bin; import a table directly, with --vector-column"));
             }
         };
+
         Self::with_layout(Box::new(reader), layout, len_bytes)
     }
 
@@ -94,14 +96,15 @@ impl VectorReader {
         let rows = u64::from(read_u32(&mut reader)?);
         let dimensions = read_u32(&mut reader)?;
         let layout = Layout { rows, dimensions, header_bytes: F16BIN_HEADER_BYTES, prefix_bytes: 0, float_bytes: 2 };
-        if layout.file_bytes() != Some(len_bytes)
-            && (Layout { float_bytes: 4, ..layout }).file_bytes() == Some(len_bytes)
-        {
+
+        let as_float32 = Layout { float_bytes: 4, ..layout };
+        if layout.file_bytes() != Some(len_bytes) && as_float32.file_bytes() == Some(len_bytes) {
             return Err(invalid(format!(
                 "float32 .fbin is not supported; convert it with \
                  `numpy.save(\"v.npy\", numpy.fromfile(path, \"f4\", offset=8).reshape(-1, {dimensions}))`"
             )));
         }
+
         Self::with_layout(reader, layout, len_bytes)
     }
 
@@ -113,6 +116,7 @@ impl VectorReader {
                  {rows} rows of {dimensions} dimensions; copy it again"
             )));
         }
+
         // The length check above bounds a row's size by the file size only if there is a row.
         let buffer = if rows == 0 { Vec::new() } else { vec![0; layout.row_bytes() as usize] };
         Ok(Self { reader, layout, remaining: rows, buffer })
@@ -139,6 +143,7 @@ impl VectorReader {
         if io::copy(&mut self.reader.by_ref().take(bytes), &mut io::sink())? < bytes {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         self.remaining -= rows;
         Ok(())
     }
@@ -148,12 +153,15 @@ impl VectorReader {
         if self.remaining == 0 {
             return Ok(None);
         }
+
         self.reader.read_exact(&mut self.buffer)?;
         self.remaining -= 1;
+
         let (prefix, floats) = self.buffer.split_at(self.layout.prefix_bytes as usize);
         if !prefix.is_empty() && prefix != self.layout.dimensions.to_le_bytes().as_slice() {
             return Err(invalid("the fvecs file's rows differ in their dimensions"));
         }
+
         Ok(Some(match self.layout.float_bytes {
             2 => floats.as_chunks::<2>().0.iter().map(|bytes| half::f16::from_le_bytes(*bytes).to_f32()).collect(),
             4 => floats.as_chunks::<4>().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect(),
@@ -163,14 +171,17 @@ impl VectorReader {
 
     /// Like [`Self::next_row`], but returns base64 of little-endian `f32` values.
     pub(super) fn next_base64(&mut self) -> io::Result<Option<String>> {
-        let row = self.next_row()?;
-        Ok(row.map(|row| STANDARD.encode(row.iter().flat_map(|value| value.to_le_bytes()).collect::<Vec<u8>>())))
+        let Some(row) = self.next_row()? else { return Ok(None) };
+
+        let bytes: Vec<u8> = row.iter().flat_map(|value| value.to_le_bytes()).collect();
+        Ok(Some(STANDARD.encode(bytes)))
     }
 }
 
 fn read_npy_header(reader: &mut BufReader<File>) -> io::Result<Layout> {
     let header = NpyHeader::from_reader(&mut *reader)
         .map_err(|error| invalid(format!("the .npy header is truncated or invalid: {error}")))?;
+
     let float_bytes = match header.dtype() {
         DType::Plain(name) => [2_u64, 4, 8].into_iter().find(|bytes| name.to_string() == format!("<f{bytes}")),
         DType::Array(..) | DType::Record(_) => None,
@@ -184,6 +195,7 @@ fn read_npy_header(reader: &mut BufReader<File>) -> io::Result<Layout> {
             header.order()
         )));
     };
+
     let dimensions = u32::try_from(dimensions).map_err(|_| invalid("the array has too many columns"))?;
     Ok(Layout { rows, dimensions, header_bytes: reader.stream_position()?, prefix_bytes: 0, float_bytes })
 }
