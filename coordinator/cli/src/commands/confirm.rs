@@ -28,15 +28,18 @@ impl Confirmation {
             let message = format!("cannot prompt for confirmation without a terminal; pass --yes to {action}");
             return Err(CommandError::Usage(message));
         }
+
         self.prompt_on_terminal(question)
     }
 }
 
 fn prompt(question: &str, mut input: impl BufRead, mut output: impl Write) -> Result<(), CommandError> {
     write!(output, "{question} [y/N] ").and_then(|()| output.flush()).map_err(CommandError::Output)?;
+
     let mut line = String::new();
     let read = input.read_line(&mut line);
     read.map_err(|error| CommandError::Failed(format!("failed to read the confirmation: {error}")))?;
+
     match line.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(CommandError::Failed("aborted; nothing was changed".to_owned())),

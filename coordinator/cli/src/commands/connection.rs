@@ -52,12 +52,14 @@ impl ConnectionArgs {
     /// Applies `--ca-file` and `--timeout-ms` to a client for any URL and bearer token.
     pub(crate) fn builder_for(&self, url: &str, token: Option<SecretString>) -> ClientBuilder {
         let mut builder = client_builder(url, token);
+
         if let Some(ca_file) = &self.ca_file {
             builder = builder.ca_file(ca_file);
         }
         if let Some(timeout_ms) = self.timeout_ms {
             builder = builder.timeout(Duration::from_millis(timeout_ms));
         }
+
         builder
     }
 

@@ -32,8 +32,10 @@ pub(crate) async fn retry_transient<T>(mut operation: impl AsyncFnMut() -> Resul
             Err(error) if retries < max_retries_for(&error) => error.api_error().and_then(|error| error.retry_after),
             outcome => return outcome,
         };
+
         retries += 1;
-        tokio::time::sleep(retry_after.unwrap_or_default().clamp(POLL_INTERVAL, MAX_RETRY_DELAY)).await;
+        let delay = retry_after.unwrap_or_default().clamp(POLL_INTERVAL, MAX_RETRY_DELAY);
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -42,6 +44,7 @@ fn max_retries_for(error: &Error) -> u32 {
     if error.is(ProblemCode::MoveNotFound) {
         return MAX_MOVE_NOT_FOUND_RETRIES;
     }
+
     // An internal error may not recur, so it counts as transient.
     let is_permanent = error.is_final() && !error.is(ProblemCode::Internal);
     if is_permanent { 0 } else { MAX_TRANSIENT_RETRIES }

@@ -84,6 +84,7 @@ pub(crate) fn print_config(args: &ConfigArgs, output: &CliOutput) -> Result<(), 
         }
         Some(_) | None => to_pretty_json(&schema_for!(Config))?,
     };
+
     output.print_line(text.trim_end())
 }
 

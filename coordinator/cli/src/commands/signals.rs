@@ -18,6 +18,7 @@ impl ShutdownSignals {
         let listen = |kind| {
             signal(kind).map_err(|error| CommandError::Failed(format!("failed to install a signal handler: {error}")))
         };
+
         // Without `/proc`, assume that SIGHUP is not ignored.
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let hangup = if ignores_sighup(&status) { None } else { Some(listen(SignalKind::hangup())?) };
@@ -33,6 +34,7 @@ impl ShutdownSignals {
                 None => std::future::pending().await,
             }
         };
+
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}

@@ -76,6 +76,7 @@ pub(crate) fn run(args: &PlanArgs, output: &CliOutput) -> Result<(), CommandErro
             layout::FREE_DISK_PERCENT
         )));
     }
+
     let Some(plan) = CapacityPlan::new(&input) else {
         return Err(CommandError::Failed(format!(
             "the entries do not fit in {} shards on such servers; raise --server-memory-gib or --server-disk-gib, \
@@ -83,6 +84,7 @@ pub(crate) fn run(args: &PlanArgs, output: &CliOutput) -> Result<(), CommandErro
             limits::MAX_SHARDS
         )));
     };
+
     let assumptions = assumptions(&input);
     if output.json {
         let mut document = json!(plan);
@@ -90,6 +92,7 @@ pub(crate) fn run(args: &PlanArgs, output: &CliOutput) -> Result<(), CommandErro
         document["assumptions"] = json!(assumptions);
         return output.print_line(document);
     }
+
     output.print_line(format_args!("{}\n\nAssumptions:\n- {}", format_plan(&plan), assumptions.join("\n- ")))
 }
 
@@ -100,6 +103,7 @@ impl PlanArgs {
         settings.vector_type = self.vector_type;
         settings.index.kind = self.index_kind;
         settings.validate().map_err(|error| CommandError::Usage(error.to_string()))?;
+
         Ok(PlanInput {
             entries: self.entries,
             shape: EntryShape {
@@ -125,19 +129,21 @@ fn format_plan(plan: &CapacityPlan) -> String {
         let cells: Vec<String> = std::iter::once(name.to_owned()).chain(sizes.map(format_bytes)).collect();
         (sizes[0] > 0).then_some(cells)
     };
+
     let rows = [
         row("disk", |footprint| footprint.disk_bytes),
         row("index files", |footprint| footprint.index_file_bytes),
         row("scan cache", |footprint| footprint.scanned_bytes),
         row("HNSW cache", |footprint| footprint.hnsw_bytes),
     ];
+
     let header = ["RESOURCE", "ONE COPY>", "PER SERVER>", "WHILE RESHARDING>", "SERVER LIMIT>"];
+    let limit = plan.limited_by.map(|resource| format!(", limited by {resource}")).unwrap_or_default();
     format!(
-        "{} on {} ({}){}\n\n{}",
+        "{} on {} ({}){limit}\n\n{}",
         pluralize(plan.shards, "shard"),
         pluralize(plan.groups, "group"),
         pluralize(plan.workers, "worker"),
-        plan.limited_by.map(|resource| format!(", limited by {resource}")).unwrap_or_default(),
         format_table(&header, rows.into_iter().flatten())
     )
 }
@@ -183,6 +189,7 @@ fn parse_count(text: &str) -> Result<u64, String> {
     let scaled = |(suffix, factor): (char, f64)| Some((lowercase.strip_suffix(suffix)?, factor));
     let suffixes = [('k', 1e3), ('m', 1e6), ('b', 1e9)];
     let (number, factor) = suffixes.into_iter().find_map(scaled).unwrap_or((lowercase.as_str(), 1.0));
+
     match number.parse::<f64>().map(|number| number * factor) {
         Ok(count) if count.is_finite() && count >= 1.0 => Ok(count.round() as u64),
         Ok(_) | Err(_) => Err("expected a positive number such as 5000, 20k, 100M or 1.5B".to_owned()),

@@ -137,6 +137,7 @@ impl EntryShape {
         let element = align(72 + self.embedding_bytes());
         // The bottom layer has 2m links of 6 bytes. The upper layers add about 1 link on average.
         let neighbours = align(4 + (2 * m + 1) * 6);
+
         // pgvector keeps both tuples on one page if they fit.
         let both = element + LINE_POINTER_BYTES + neighbours;
         let fits = PAGE_HEADER_BYTES + LINE_POINTER_BYTES + both <= PAGE_BYTES;
@@ -181,6 +182,7 @@ impl EntryShape {
             let starts = (0..data).step_by(TOAST_CHUNK_BYTES as usize);
             chunks.extend(starts.map(|start| align(TOAST_CHUNK_HEADER_BYTES + TOAST_CHUNK_BYTES.min(data - start))));
         }
+
         (align(row), chunks)
     }
 
@@ -193,6 +195,7 @@ impl EntryShape {
         let written = btree_item_bytes(8) / ASCENDING_BTREE_FILL;
         // The index on `tags` has 1 item even for an empty array.
         let gin_items = 1.0 + (self.metadata_bytes as f64 / METADATA_FIELD_BYTES).max(1.0);
+
         primary_key + by_time + written + gin_items * GIN_ITEM_BYTES
     }
 }
@@ -204,19 +207,21 @@ fn paged_bytes(tuples: &[u64]) -> f64 {
     if tuples.is_empty() {
         return 0.0;
     }
+
     let mut entries = 0_u32;
     let mut pages = 0;
     let mut free = 0;
     while pages < SAMPLE_PAGES {
         for bytes in tuples.iter().map(|tuple| tuple + LINE_POINTER_BYTES) {
             if bytes > free {
-                pages = pages + 1;
+                pages += 1;
                 free = PAGE_BYTES - PAGE_HEADER_BYTES;
             }
             free = free.saturating_sub(bytes);
         }
         entries += 1;
     }
+
     (pages * PAGE_BYTES) as f64 / f64::from(entries)
 }
 

@@ -54,6 +54,7 @@ impl LoginCommand {
                 let response = client.post(SQL_LOGINS_PATH, &body).await.map_err(CommandError::from);
                 let response =
                     response.map_err(|error| error.with_next_step(ProblemCode::AlreadyExists, Some(step)))?;
+
                 output.print_response(&response, |created: CreateSqlLoginResponse| render_created(&created))?;
                 let created: CreateSqlLoginResponse = response.json()?;
                 check_applied(&created.pending, "the login exists, but cannot read everything yet")
@@ -61,6 +62,7 @@ impl LoginCommand {
             Self::Revoke { name, confirmation } => {
                 confirmation.prompt_on_terminal(&format!("Revoke SQL login {name} and end its sessions?"))?;
                 let response = client.delete(&login_path(&name)).await?;
+
                 output.print_response(&response, |_: RemoveSqlLoginResponse| format!("revoked SQL login {name}"))?;
                 let removed: RemoveSqlLoginResponse = response.json()?;
                 check_applied(&removed.pending, "the login is revoked, but may still work")
@@ -86,6 +88,7 @@ pub(super) fn check_applied(pending: &[PendingGroup], summary: &str) -> Result<(
     if pending.is_empty() {
         return Ok(());
     }
+
     let groups: Vec<String> =
         pending.iter().map(|pending| format!("  {}: {}", pending.group, pending.reason)).collect();
     Err(CommandError::Failed(format!("{summary} on these groups, whose agents keep trying:\n{}", groups.join("\n"))))
@@ -103,6 +106,7 @@ fn logins_table(logins: &[SqlLoginInfo]) -> String {
     if logins.is_empty() {
         return "no SQL logins exist; create one with `atoll sql grant`".to_owned();
     }
+
     let rows = logins.iter().map(|login| {
         let expires = or_dash(login.expires_at.as_deref());
         [login.name.to_string(), login.role.clone(), login.created_at.clone(), expires]

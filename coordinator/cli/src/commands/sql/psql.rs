@@ -51,30 +51,42 @@ impl Psql {
         let markers = Markers::random();
         let enter = enter_shard(shard);
         let output = self.capture(shard, &markers, &[enter.as_str(), statement, enter.as_str()]).await?;
-        if output.status.success() {
-            let result = ResultSet::parse(&String::from_utf8_lossy(&output.stdout), &markers);
-            let no_rows = || CommandError::Failed("the statement must be a query that returns rows".to_owned());
-            return Ok(result.ok_or_else(no_rows)?);
+        if !output.status.success() {
+            let error = String::from_utf8_lossy(&output.stderr);
+            return Err(self.diagnose(shard, &markers, &error).await?);
         }
-        let error = String::from_utf8_lossy(&output.stderr);
+
+        let result = ResultSet::parse(&String::from_utf8_lossy(&output.stdout), &markers);
+        let no_rows = || CommandError::Failed("the statement must be a query that returns rows".to_owned());
+        Ok(result.ok_or_else(no_rows)?)
+    }
+
+    /// Classifies a statement's failure by psql's `error` output. Fails if psql cannot be run again to
+    /// check the shard.
+    async fn diagnose(&self, shard: &SqlShard, markers: &Markers, error: &str) -> Result<QueryError, CommandError> {
         let place = format!("shard {} on group {}", shard.shard, shard.group);
         if error.contains(CONNECTION_LIMIT) {
-            return Err(QueryError::Transient(format!("{place}: {}", error.trim())));
+            return Ok(QueryError::Transient(format!("{place}: {}", error.trim())));
         }
+
         // A statement fails in various ways if its shard moves while it runs.
-        let has_moved = error.contains(UNUSABLE_SCHEMA) || {
-            let check = self.capture(shard, &markers, &[enter.as_str()]).await?;
-            String::from_utf8_lossy(&check.stderr).contains(UNUSABLE_SCHEMA)
-        };
-        if has_moved {
-            return Err(QueryError::Transient(format!("{place}: {UNUSABLE_SCHEMA}; see `atoll doctor`")));
+        if error.contains(UNUSABLE_SCHEMA) || self.is_unusable(shard, markers).await? {
+            return Ok(QueryError::Transient(format!("{place}: {UNUSABLE_SCHEMA}; see `atoll doctor`")));
         }
+
         let hint = if error.contains("no password supplied") {
             "\npass --password-file, or put the login's password in PGPASSWORD"
         } else {
             ""
         };
-        Err(CommandError::Failed(format!("{place}: {}{hint}", error.trim())).into())
+        Ok(CommandError::Failed(format!("{place}: {}{hint}", error.trim())).into())
+    }
+
+    /// Returns whether the shard's schema is missing or inaccessible.
+    async fn is_unusable(&self, shard: &SqlShard, markers: &Markers) -> Result<bool, CommandError> {
+        let enter = enter_shard(shard);
+        let check = self.capture(shard, markers, &[enter.as_str()]).await?;
+        Ok(String::from_utf8_lossy(&check.stderr).contains(UNUSABLE_SCHEMA))
     }
 
     /// Returns the search path for a shard, once the login can use the shard.
@@ -93,10 +105,12 @@ impl Psql {
         arguments: &[String],
     ) -> Result<(), CommandError> {
         let mut terminate = signal(SignalKind::terminate()).map_err(|error| CommandError::from_chain(&error))?;
+
         let inherited = std::env::var("PGOPTIONS").unwrap_or_default();
         let search_path = search_path.replace('\\', "\\\\").replace(' ', "\\ ");
         let mut command = self.command(shard);
         command.env("PGOPTIONS", format!("{inherited} -c search_path={search_path}")).args(arguments);
+
         let status = tokio::select! {
             status = command.status() => status.map_err(|error| self.start_error(&error))?,
             _ = terminate.recv() => return Err(CommandError::Interrupted("psql was stopped".to_owned())),
@@ -111,6 +125,7 @@ impl Psql {
         command.arg(format!("--field-separator={}", markers.field)).arg(format!("--pset=null={}", markers.null));
         command.args(statements.iter().map(|statement| format!("--command={statement}")));
         command.env("PGCLIENTENCODING", "UTF8").stdin(Stdio::null());
+
         command.output().await.map_err(|error| self.start_error(&error))
     }
 
@@ -121,6 +136,7 @@ impl Psql {
         command.env("PGDATABASE", &shard.database).env("PGCONNECT_TIMEOUT", CONNECT_TIMEOUT_SECONDS);
         // These would redirect the connection.
         command.env_remove("PGHOSTADDR").env_remove("PGSERVICE").kill_on_drop(true);
+
         if let Some(password) = &self.password {
             command.env("PGPASSWORD", password.expose_secret());
         }
@@ -130,6 +146,7 @@ impl Psql {
         if let Some(ca_file) = &self.ca_file {
             command.env("PGSSLROOTCERT", ca_file);
         }
+
         command
     }
 

@@ -68,27 +68,34 @@ impl QueryArgs {
         if output.json && (self.statement.is_none() || self.csv || !self.psql_arguments.is_empty()) {
             return Err(CommandError::Usage("--json needs --command, without --csv or arguments for psql".to_owned()));
         }
+
         // From here on, a signal does not keep a temporary login from being revoked.
         let mut signals = ShutdownSignals::listen()?;
         if let Some(name) = &self.login {
             let password = self.password_file.as_deref().map(|file| read_trimmed(file, "the password")).transpose()?;
             return self.execute(client, &self.psql(name, password), &mut signals, output).await;
         }
+
         let CreateSqlLoginResponse { login, password, pending } = create_temporary_login(client).await?;
         if let Err(error) = check_applied(&pending, "the temporary login cannot read everything yet") {
             print_stderr(format_args!("warning: {error}"));
         }
+
         let result = self.execute(client, &self.psql(&login.name, Some(password)), &mut signals, output).await;
         if let Err(error) = client.delete(&login_path(&login.name)).await {
             print_stderr(format_args!("warning: failed to revoke {}, which expires by itself: {error}", login.name));
         }
+
         result
     }
 
     fn psql(&self, login: &SqlLoginName, password: Option<String>) -> Psql {
-        let program = self.psql.clone();
-        let ca_file = self.postgres_ca_file.clone();
-        Psql { program, role: login.role(), password: password.map(SecretString::from), ca_file }
+        Psql {
+            program: self.psql.clone(),
+            role: login.role(),
+            password: password.map(SecretString::from),
+            ca_file: self.postgres_ca_file.clone(),
+        }
     }
 
     async fn execute(
@@ -98,14 +105,17 @@ impl QueryArgs {
         signals: &mut ShutdownSignals,
         output: &CliOutput,
     ) -> Result<(), CommandError> {
-        if let Some(statement) = self.statement.as_deref().filter(|_| self.all_shards || self.csv || output.json) {
+        let combines_rows = self.all_shards || self.csv || output.json;
+        if combines_rows && let Some(statement) = self.statement.as_deref() {
             let rows = retry(signals, || self.query_shards(client, psql, statement)).await?;
-            return match (output.json, self.csv) {
-                (true, _) => output.print_line(rows.json()),
-                (false, true) => output.print_untrusted(&rows.csv()),
-                (false, false) => output.print_untrusted(&rows.table()),
-            };
+            if output.json {
+                return output.print_line(rows.json());
+            }
+
+            let text = if self.csv { rows.csv() } else { rows.table() };
+            return output.print_untrusted(&text);
         }
+
         let (shard, search_path) = retry(signals, || self.locate_shard(client, psql)).await?;
         let statement = self.statement.iter().map(|statement| format!("--command={statement}"));
         let arguments: Vec<String> = statement.chain(self.psql_arguments.iter().cloned()).collect();
@@ -126,6 +136,7 @@ impl QueryArgs {
         let queries = stream::iter(shards)
             .map(|shard| async move { psql.query(&shard, statement).await.map(|result| (shard.shard, result)) });
         let results: Vec<_> = queries.buffered(MAX_CONCURRENT_SHARDS).try_collect().await?;
+
         let mismatch = || CommandError::Failed("the shards returned different columns; see `atoll doctor`".to_owned());
         Ok(CombinedRows::new(results).ok_or_else(mismatch)?)
     }
@@ -137,6 +148,7 @@ impl QueryArgs {
             None => "/v1/sql/shards".to_owned(),
         };
         let SqlShardList { mut shards } = client.get(&path).await?.json()?;
+
         let ids = shards.iter().map(|shard| shard.shard.to_string()).collect::<Vec<_>>().join(", ");
         shards.retain(|shard| self.shard.is_none_or(|id| shard.shard == ShardId(id)));
         match shards.len() {
@@ -160,6 +172,7 @@ async fn retry<T, F: Future<Output = Result<T, QueryError>>>(
             result = Box::pin(attempt()) => result,
             () = signals.recv() => return Err(CommandError::Interrupted("the query was stopped".to_owned())),
         };
+
         match result {
             Ok(value) => return Ok(value),
             Err(QueryError::Final(error)) => return Err(error),
@@ -177,9 +190,10 @@ async fn create_temporary_login(client: &Client) -> Result<CreateSqlLoginRespons
     let name = SqlLoginName::parse(&format!("temp_{:08x}", rand::random::<u32>())).expect("the name is valid");
     let expires_in_seconds = Some(TEMPORARY_LOGIN_SECONDS);
     let body = CreateSqlLoginRequest { name, all_namespaces: true, expires_in_seconds };
+
     let step = "pass --login with a login from `atoll sql grant`, or use an admin key".to_owned();
-    let response = client.post(SQL_LOGINS_PATH, &body).await;
-    Ok(response
-        .map_err(|error| CommandError::from(error).with_next_step(ProblemCode::Forbidden, Some(step)))?
-        .json()?)
+    match client.post(SQL_LOGINS_PATH, &body).await {
+        Ok(response) => Ok(response.json()?),
+        Err(error) => Err(CommandError::from(error).with_next_step(ProblemCode::Forbidden, Some(step))),
+    }
 }

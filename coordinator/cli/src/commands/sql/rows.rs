@@ -35,6 +35,7 @@ impl ResultSet {
         let columns: Vec<String> = records.next()?.map(str::to_owned).collect();
         let value = |field: &str| (field != markers.null).then(|| field.to_owned());
         let rows: Vec<Vec<Option<String>>> = records.map(|fields| fields.map(value).collect()).collect();
+
         let is_rectangular = rows.iter().all(|row| row.len() == columns.len());
         is_rectangular.then_some(Self { columns, rows })
     }
@@ -72,6 +73,7 @@ impl CombinedRows {
             }
             rows.extend(result.rows.into_iter().map(|values| ShardRow { shard, values }));
         }
+
         columns.insert(0, "shard".to_owned());
         Some(Self { columns, rows })
     }
@@ -95,6 +97,7 @@ impl CombinedRows {
         for record in std::iter::once(self.columns.clone()).chain(self.rows.iter().map(ShardRow::cells)) {
             writer.write_record(record).expect("all records have the header's length");
         }
+
         let bytes = writer.into_inner().expect("writing to a Vec cannot fail");
         String::from_utf8_lossy(&bytes).trim_end_matches('\n').to_owned()
     }
