@@ -28,6 +28,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let Cli { connection, command } = Cli::parse();
     let output = CliOutput::detect(connection.json);
+
     let runtime = match build_runtime(matches!(command, Command::Serve(_))) {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -35,10 +36,12 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+
     let result = runtime.block_on(command.run(&connection, &output));
     // Do not wait for blocking tasks. A thread that is still reading a terminal or a pipe would
     // delay the exit indefinitely.
     runtime.shutdown_background();
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

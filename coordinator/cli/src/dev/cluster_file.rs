@@ -72,6 +72,7 @@ impl ClusterFile {
             postgres_pid: 0,
             data_dir: directory.postgres_data_dir(number),
         });
+
         Self { coordinators: coordinators.collect(), workers: workers.collect(), is_saved: false }
     }
 
@@ -93,6 +94,7 @@ impl ClusterFile {
                 changed.push((name, new));
             }
         };
+
         for coordinator in &mut self.coordinators {
             let name = coordinator_name(coordinator.number);
             let pid = supervisor.pid(&name);
@@ -103,6 +105,7 @@ impl ClusterFile {
             let postgres_pid = postmaster_pid(&worker.data_dir);
             update_pid(format!("PostgreSQL of {}", worker.name), &mut worker.postgres_pid, postgres_pid);
         }
+
         self.is_saved &= changed.is_empty();
         changed
     }
@@ -123,6 +126,7 @@ impl ClusterFile {
         let text = serde_json::to_string_pretty(self).map_err(|error| {
             CommandError::Failed(format!("failed to serialize cluster.json; --data-dir must be valid UTF-8: {error}"))
         })?;
+
         write_file(&directory.cluster_file(), &text, 0o600)?;
         self.is_saved = true;
         Ok(())

@@ -106,11 +106,13 @@ pub(super) fn write_all(directory: &ClusterDirectory, topology: &Topology) -> Re
         let text = toml::to_string(&coordinator_config(directory, topology, coordinator));
         write_config(directory, &coordinator_name(coordinator), text)?;
     }
+
     for worker in topology.workers() {
         directory.create_subdirectory(&worker_name(worker))?;
         let text = toml::to_string(&agent_config(directory, topology, worker));
         write_config(directory, &worker_name(worker), text)?;
     }
+
     Ok(())
 }
 
@@ -135,21 +137,24 @@ fn coordinator_config(directory: &ClusterDirectory, topology: &Topology, coordin
     let cluster_exists =
         others().any(|other| directory.root().join(coordinator_name(other)).join("identity.json").exists());
     let should_bootstrap = coordinator == 1 && !cluster_exists;
-    let embedder_url = topology.embedder_port().map(|port| format!("http://127.0.0.1:{port}/v1/embeddings"));
-    let embedder = embedder_url.map(|url| (embedder::NAME, EmbedderSection { url, model: embedder::MODEL }));
+    let join = (!should_bootstrap).then(|| others().map(|other| topology.internal_url(other)).collect());
+
+    let mut embedders = BTreeMap::new();
+    if let Some(port) = topology.embedder_port() {
+        let url = format!("http://127.0.0.1:{port}/v1/embeddings");
+        embedders.insert(embedder::NAME, EmbedderSection { url, model: embedder::MODEL });
+    }
+
     CoordinatorConfigFile {
         server: ServerSection {
             listen: format!("127.0.0.1:{}", topology.client_port(coordinator)),
             internal_listen: format!("127.0.0.1:{}", topology.internal_port(coordinator)),
-            tls: topology
-                .tls
-                .as_ref()
-                .map(|tls| ServerTlsFiles { cert_file: tls.cert_file(), key_file: tls.key_file() }),
+            tls: topology.tls.as_ref().map(server_tls_files),
         },
         cluster: ClusterSection {
             data_dir: directory.root().join(coordinator_name(coordinator)),
             bootstrap: should_bootstrap.then_some(true),
-            join: (!should_bootstrap).then(|| others().map(|other| topology.internal_url(other)).collect()),
+            join,
             shards: topology.shards,
             initial_groups: topology.group_count(),
             replicas: topology.replicas,
@@ -157,8 +162,12 @@ fn coordinator_config(directory: &ClusterDirectory, topology: &Topology, coordin
         },
         postgres: CoordinatorPostgresSection { password_file: directory.postgres_password_file() },
         tls: topology.tls.as_ref().map(peer_tls_files),
-        embedders: embedder.into_iter().collect(),
+        embedders,
     }
+}
+
+fn server_tls_files(tls: &TlsDirectory) -> ServerTlsFiles {
+    ServerTlsFiles { cert_file: tls.cert_file(), key_file: tls.key_file() }
 }
 
 fn peer_tls_files(tls: &TlsDirectory) -> PeerTlsFiles {

@@ -30,6 +30,7 @@ impl ClusterDirectory {
         if rustix::process::geteuid().is_root() {
             return Ok(PathBuf::from("/var/lib/atoll-dev"));
         }
+
         let env_path = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         match (env_path("XDG_DATA_HOME"), env_path("HOME")) {
             (Some(data), _) => Ok(data.join("atoll-dev")),
@@ -50,39 +51,17 @@ impl ClusterDirectory {
         if rustix::process::geteuid().is_root() {
             check_traversable(&path)?;
         }
+
         create_directory(&path, 0o755)?;
         let root = path.canonicalize().map_err(file_error("access", &path))?;
         check_ownership(&root, rustix::process::geteuid().as_raw())?;
-        let lock_path = root.join("dev.lock");
-        let mut lock = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&lock_path)
-            .map_err(file_error("open", &lock_path))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                let mut pid = String::new();
-                // The PID is only used in the error message, so a failed read can be ignored.
-                let _ = lock.read_to_string(&mut pid);
-                return Err(CommandError::Failed(format!(
-                    "another `atoll dev` (pid {}) is running in {}; stop it, or use a different --data-dir \
-                     and --port",
-                    pid.trim(),
-                    root.display()
-                )));
-            }
-            Err(TryLockError::Error(source)) => return Err(file_error("lock", &lock_path)(source)),
-        }
-        lock.set_len(0)
-            .and_then(|()| lock.write_all(format!("{}\n", std::process::id()).as_bytes()))
-            .map_err(file_error("write", &lock_path))?;
+
+        let lock = lock_directory(&root)?;
         let directory = Self { root, _lock: lock };
         for (name, mode) in [("config", 0o755), ("logs", 0o755), ("secrets", 0o700)] {
             create_directory(&directory.root.join(name), mode)?;
         }
+
         Ok(directory)
     }
 
@@ -125,6 +104,7 @@ impl ClusterDirectory {
                 Err(error) => return Err(file_error("read", &path)(error)),
             }
         }
+
         Ok(None)
     }
 
@@ -157,6 +137,7 @@ impl ClusterDirectory {
         if topology.replicas == 1 || longest_bytes <= limits::MAX_DATA_DIR_PATH_BYTES {
             return Ok(());
         }
+
         let excess_bytes = longest_bytes - limits::MAX_DATA_DIR_PATH_BYTES;
         Err(CommandError::Usage(format!(
             "the path {} is {} bytes long, but the limit is {} with standbys because of their Unix sockets; \
@@ -175,6 +156,7 @@ impl ClusterDirectory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(file_error("read", &path)(error)),
         };
+
         let parse_error = |error| CommandError::Failed(format!("failed to load {}: {error}", path.display()));
         Topology::parse(&text).map(Some).map_err(parse_error)
     }
@@ -192,6 +174,7 @@ impl ClusterDirectory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(file_error("read", path)(error)),
         }
+
         let mut random = [0_u8; SECRET_BYTES];
         rand::rng().fill_bytes(&mut random);
         let secret: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -208,11 +191,13 @@ impl ClusterDirectory {
         let parent = path.parent().unwrap_or(&path);
         create_directory(parent, 0o755)?;
         let resolved = path.canonicalize().or_else(|_| parent.canonicalize()).map_err(file_error("access", parent))?;
+
         if resolved.starts_with(&self.root) {
             return Err(CommandError::Usage(
                 "--archive must be outside --data-dir, which it has to outlive".to_owned(),
             ));
         }
+
         if rustix::process::geteuid().is_root() {
             check_traversable(parent)?;
             if std::fs::metadata(&path).is_ok_and(|metadata| metadata.uid() == 0) {
@@ -220,6 +205,7 @@ impl ClusterDirectory {
                 let _ = std::fs::remove_dir(&path);
             }
         }
+
         Ok(path)
     }
 
@@ -237,20 +223,45 @@ pub(super) fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), Comma
     write_atomically(path, format!("{text}\n").as_bytes(), mode).map_err(file_error("write", path))
 }
 
+/// Locks `dev.lock` in `root`, and writes this process's ID to it.
+fn lock_directory(root: &Path) -> Result<File, CommandError> {
+    let lock_path = root.join("dev.lock");
+    let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&lock_path);
+    let mut lock = opened.map_err(file_error("open", &lock_path))?;
+
+    match lock.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => {
+            let mut pid = String::new();
+            // The PID is only used in the error message, so a failed read can be ignored.
+            let _ = lock.read_to_string(&mut pid);
+            return Err(CommandError::Failed(format!(
+                "another `atoll dev` (pid {}) is running in {}; stop it, or use a different --data-dir and --port",
+                pid.trim(),
+                root.display()
+            )));
+        }
+        Err(TryLockError::Error(source)) => return Err(file_error("lock", &lock_path)(source)),
+    }
+
+    let pid_line = format!("{}\n", std::process::id());
+    lock.set_len(0).map_err(file_error("write", &lock_path))?;
+    lock.write_all(pid_line.as_bytes()).map_err(file_error("write", &lock_path))?;
+    Ok(lock)
+}
+
 /// Creates a directory with exactly `mode`, regardless of the umask. Missing parents get mode 0755.
 /// An existing directory is left unchanged.
 fn create_directory(path: &Path, mode: u32) -> Result<(), CommandError> {
     if path.is_dir() {
         return Ok(());
     }
+
     if let Some(parent) = path.parent() {
         create_directory(parent, 0o755)?;
     }
-    DirBuilder::new()
-        .mode(mode)
-        .create(path)
-        .and_then(|()| std::fs::set_permissions(path, PermissionsExt::from_mode(mode)))
-        .map_err(file_error("create", path))
+    DirBuilder::new().mode(mode).create(path).map_err(file_error("create", path))?;
+    std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).map_err(file_error("create", path))
 }
 
 /// Checks that the directory belongs to `uid` and is not world-writable.
@@ -266,6 +277,7 @@ fn check_ownership(directory: &Path, uid: u32) -> Result<(), CommandError> {
     } else {
         return Ok(());
     };
+
     Err(CommandError::Failed(format!(
         "{} {problem}, which is unsafe because its contents determine which binaries are executed; set \
          --data-dir to a directory that you own or that does not exist yet",
@@ -292,6 +304,7 @@ fn check_traversable(path: &Path) -> Result<(), CommandError> {
             )));
         }
     }
+
     Ok(())
 }
 

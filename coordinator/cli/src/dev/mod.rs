@@ -145,6 +145,19 @@ impl DevCluster {
         ProcessSpec::agent(&self.directory, &self.binaries, number, self.log_filter.as_deref())
     }
 
+    /// Returns the `atoll` command with the options that reach a coordinator. It omits `--url` if
+    /// the coordinator is at the default address.
+    fn command_prefix(&self, coordinator: u16) -> String {
+        let binary = self.binaries.command_name(&std::env::var_os("PATH").unwrap_or_default());
+        let url = self.topology.client_url(coordinator);
+
+        match &self.topology.tls {
+            None if self.topology.client_port(coordinator) == DEFAULT_PORT => binary,
+            None => format!("{binary} --url {url}"),
+            Some(certificates) => format!("{binary} --url {url} --ca-file {}", certificates.ca_file().display()),
+        }
+    }
+
     /// Builds the error for a process that failed to start, including the end of its log.
     fn startup_failure(&self, name: &str) -> CommandError {
         let coordinators = self.topology.coordinators().map(|number| self.coordinator_spec(number));
@@ -167,11 +180,13 @@ pub(crate) async fn run(args: DevArgs, api_key: Option<SecretString>, output: &C
         cluster = prepare(&args, api_key) => cluster?,
         () = signals.recv() => return Ok(()),
     };
+
     let mut supervisor = Supervisor::new(!args.no_restart);
     let outcome = tokio::select! {
         outcome = start_and_supervise(&args, &cluster, &mut supervisor, output) => outcome,
         () = signals.recv() => Ok(()),
     };
+
     print_stderr("stopping (press Ctrl-C again to kill immediately)");
     let stopped_gracefully = tokio::select! {
         () = supervisor.stop() => true,
@@ -184,6 +199,7 @@ pub(crate) async fn run(args: DevArgs, api_key: Option<SecretString>, output: &C
         supervisor.kill().await;
         print_stderr("killed");
     }
+
     outcome
 }
 
@@ -196,6 +212,7 @@ async fn prepare(args: &DevArgs, api_key: Option<SecretString>) -> Result<DevClu
         None => ClusterDirectory::default_path()?,
     };
     let directory = ClusterDirectory::open(&path)?;
+
     let flags = TopologyFlags {
         workers: args.workers,
         replicas: args.replicas,
@@ -203,53 +220,74 @@ async fn prepare(args: &DevArgs, api_key: Option<SecretString>) -> Result<DevClu
         shards: args.shards,
         port: args.port,
     };
-    let mut saved_topology = directory.load_topology()?;
-    if let Some(saved_topology) = &mut saved_topology {
-        // The retry of a restore may add workers. `RecoveryArgs::prepare` rejects a finished restore.
-        if args.recovery.is_restore() {
-            saved_topology.workers = saved_topology.workers.max(flags.workers.unwrap_or(0));
-        }
-        let conflicts = saved_topology.conflicting_flags(&flags);
-        if !conflicts.is_empty() {
-            return Err(CommandError::Usage(format!(
-                "the flags conflict with the existing cluster in {}: {}. Omit these flags, or create a new \
-                 cluster with a different --data-dir",
-                directory.root().display(),
-                conflicts.join("; ")
-            )));
-        }
-    }
+    let saved_topology = load_saved_topology(&directory, &flags, args.recovery.is_restore())?;
     let is_restart = saved_topology.is_some();
     let mut topology = saved_topology.unwrap_or_else(|| Topology::new(&flags, PathBuf::new()));
     let Topology { workers, replicas, .. } = topology;
     if !workers.is_multiple_of(replicas) {
         return Err(CommandError::Usage(format!("--workers {workers} must be a multiple of --replicas {replicas}")));
     }
+
     directory.check_socket_path_length(&topology)?;
     args.recovery.prepare(&directory, &mut topology)?;
     let tls = args.tls.as_deref().map(std::path::absolute).transpose();
     topology.tls = tls.map_err(|error| CommandError::Failed(format!("--tls: {error}")))?.map(TlsDirectory);
     topology.has_poolers = args.poolers;
     topology.has_embedder = (args.sample || args.embedder) && !args.no_embedder;
+
     // Check the ports first, because downloading PostgreSQL below can take minutes.
     ports::wait_until_free(&directory, &topology, is_restart).await?;
     if args.pg_bin.is_some() || !topology.pg_bin.is_dir() {
         let major = directory.postgres_major_version(&topology)?;
         topology.pg_bin = find_postgres(&binaries.agent, args.pg_bin.as_deref(), major.as_deref()).await?;
     }
+
     directory.save_topology(&topology)?;
     directory.read_or_create_secret(&directory.cluster_secret_file())?;
     directory.read_or_create_secret(&directory.postgres_password_file())?;
     configuration::write_all(&directory, &topology)?;
+
     // The previous run's `cluster.json` is stale.
     if let Err(error) = std::fs::remove_file(directory.cluster_file())
         && error.kind() != std::io::ErrorKind::NotFound
     {
         return Err(directory::file_error("remove", &directory.cluster_file())(error));
     }
-    let log_filter = args.log_level.clone();
-    let recovery = args.recovery.clone();
-    Ok(DevCluster { directory, topology, binaries, log_filter, recovery, api_key })
+
+    Ok(DevCluster {
+        directory,
+        topology,
+        binaries,
+        log_filter: args.log_level.clone(),
+        recovery: args.recovery.clone(),
+        api_key,
+    })
+}
+
+/// Returns the topology of an earlier start, if there was one. Fails if `flags` conflict with it.
+fn load_saved_topology(
+    directory: &ClusterDirectory,
+    flags: &TopologyFlags,
+    is_restore: bool,
+) -> Result<Option<Topology>, CommandError> {
+    let Some(mut topology) = directory.load_topology()? else { return Ok(None) };
+
+    // The retry of a restore may add workers. `RecoveryArgs::prepare` rejects a finished restore.
+    if is_restore {
+        topology.workers = topology.workers.max(flags.workers.unwrap_or(0));
+    }
+
+    let conflicts = topology.conflicting_flags(flags);
+    if !conflicts.is_empty() {
+        return Err(CommandError::Usage(format!(
+            "the flags conflict with the existing cluster in {}: {}. Omit these flags, or create a new \
+             cluster with a different --data-dir",
+            directory.root().display(),
+            conflicts.join("; ")
+        )));
+    }
+
+    Ok(Some(topology))
 }
 
 /// Returns the directory of the PostgreSQL binaries by running `atoll-agent pg`, which downloads
@@ -269,6 +307,7 @@ async fn find_postgres(
     if let Some(major) = major {
         command.arg("--major").arg(major);
     }
+
     let output = command.output().await.map_err(directory::file_error("run", agent_binary))?;
     let bin = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     if !output.status.success() || bin.is_empty() {
@@ -283,6 +322,7 @@ async fn find_postgres(
             None => format!("no PostgreSQL with a supported pgvector version was found; {advice}"),
         }));
     }
+
     Ok(PathBuf::from(bin))
 }
 
@@ -301,17 +341,14 @@ async fn start_and_supervise(
         topology.workers,
         cluster.directory.root().display()
     ));
+
     let embedder = embedder::start(&cluster.directory, topology.embedder_port());
     let mut cluster_file = startup::start_cluster(cluster, supervisor).await?;
+
     let first_coordinator = cluster_file.first_coordinator();
     let url = topology.client_url(first_coordinator);
-    let binary = cluster.binaries.command_name(&std::env::var_os("PATH").unwrap_or_default());
-    // Suggested commands omit `--url` if the cluster is at the default address.
-    let command_prefix = match &topology.tls {
-        None if topology.client_port(first_coordinator) == DEFAULT_PORT => binary,
-        None => format!("{binary} --url {url}"),
-        Some(certificates) => format!("{binary} --url {url} --ca-file {}", certificates.ca_file().display()),
-    };
+    let command_prefix = cluster.command_prefix(first_coordinator);
+
     // The first requests can be slow on a busy machine.
     let timeout = Duration::from_millis(limits::MAX_DEADLINE_MS);
     let client = topology.client_builder(&url, cluster.api_key.clone()).timeout(timeout).build()?;
@@ -321,6 +358,7 @@ async fn start_and_supervise(
     if args.sample {
         sample::load(&cluster.directory, &client, &command_prefix).await;
     }
+
     let has_sample = cluster.directory.sample_marker_file().exists();
     let text_search = TextSearchSetup {
         client: &client,
@@ -330,11 +368,13 @@ async fn start_and_supervise(
         shows_question: args.sample,
     };
     text_search.prepare().await;
+
     print_stderr(next_steps(cluster, &url, &command_prefix, args.sample && has_sample));
     let collections = client.request(Method::GET, "/v1/collections").send_unchecked().await;
     if collections.is_ok_and(|response| response.status == StatusCode::UNAUTHORIZED) {
         print_stderr(api_key_hint(cluster, first_coordinator, &command_prefix));
     }
+
     update_cluster_file(cluster, supervisor, &mut cluster_file);
     // The cluster keeps running even if stdout is closed.
     let _ = output.print_line(format_args!("ready: {url}"));
@@ -361,6 +401,7 @@ fn update_cluster_file(cluster: &DevCluster, supervisor: &Supervisor, cluster_fi
     for (name, pid) in cluster_file.refresh_pids(supervisor) {
         print_stderr(format_args!("{name} restarted (pid {pid})"));
     }
+
     if !cluster_file.is_saved
         && let Err(error) = cluster_file.write(&cluster.directory)
         && was_saved
@@ -383,6 +424,7 @@ fn report_exit(exit: &ProcessExit) {
 fn next_steps(cluster: &DevCluster, url: &str, command_prefix: &str, has_example: bool) -> String {
     let directory = cluster.directory.root().display();
     let mut lines = vec!["\nnext steps, in another terminal:".to_owned()];
+
     if has_example {
         lines.push(format!("  {command_prefix} {}", sample::question_command()));
         lines.push(format!("  curl -s {url}/v1/collections/memory_entries/namespaces"));
@@ -392,6 +434,7 @@ fn next_steps(cluster: &DevCluster, url: &str, command_prefix: &str, has_example
         ));
         lines.push(format!("  curl -s {url}/v1/collections"));
     }
+
     lines.push(format!("  {command_prefix} status"));
     lines.push(format!("web console: {url}/    API reference: {url}/docs"));
     lines.push(format!(
@@ -399,6 +442,7 @@ fn next_steps(cluster: &DevCluster, url: &str, command_prefix: &str, has_example
         cluster.directory.logs_dir().display()
     ));
     lines.push("Ctrl-C stops the cluster; its data is preserved for the next start\n".to_owned());
+
     lines.join("\n")
 }
 

@@ -29,12 +29,14 @@ pub(super) async fn wait_until_free(
     let deadline = Instant::now() + PREVIOUS_RUN_TIMEOUT;
     let mut last_seen = Instant::now();
     let mut reported = false;
+
     loop {
         let busy = busy_ports(directory, topology);
         let leftover_pids = if is_restart { processes_using_config(&directory.config_dir()) } else { Vec::new() };
         if busy.is_empty() && leftover_pids.is_empty() {
             return Ok(());
         }
+
         let now = Instant::now();
         if !leftover_pids.is_empty() || !has_procfs() {
             last_seen = now;
@@ -42,6 +44,7 @@ pub(super) async fn wait_until_free(
         if !is_restart || now >= deadline || now >= last_seen + BUSY_PORT_TIMEOUT {
             return Err(CommandError::Failed(conflict_message(&busy, &leftover_pids)));
         }
+
         if !reported {
             print_stderr("waiting for a previous run in this directory to stop");
             reported = true;
@@ -79,10 +82,12 @@ fn busy_ports(directory: &ClusterDirectory, topology: &Topology) -> Vec<(u16, St
             busy.push((port, purpose));
         }
     };
+
     for coordinator in topology.coordinators() {
         check(topology.client_port(coordinator), coordinator_name(coordinator));
         check(topology.internal_port(coordinator), format!("{} (internal)", coordinator_name(coordinator)));
     }
+
     for worker in topology.workers() {
         check(topology.agent_port(worker), format!("agent of {}", worker_name(worker)));
         // PostgreSQL keeps running when its agent is killed, and the next agent adopts it. Its port
@@ -92,6 +97,7 @@ fn busy_ports(directory: &ClusterDirectory, topology: &Topology) -> Vec<(u16, St
             check(topology.postgres_port(worker), format!("PostgreSQL of {}", worker_name(worker)));
         }
     }
+
     busy
 }
 
@@ -101,6 +107,7 @@ fn processes_using_config(config_dir: &Path) -> Vec<u32> {
     let mut pids = Vec::new();
     let mut prefix = config_dir.as_os_str().as_encoded_bytes().to_vec();
     prefix.push(b'/');
+
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
             continue;
@@ -108,6 +115,7 @@ fn processes_using_config(config_dir: &Path) -> Vec<u32> {
         let Ok(cmdline) = std::fs::read(entry.path().join("cmdline")) else {
             continue;
         };
+
         // Match `--config FILE`, so that an editor that has the file open does not count.
         let mut arguments = cmdline.split(|byte| *byte == 0);
         if arguments.any(|argument| argument == b"--config")
@@ -116,6 +124,7 @@ fn processes_using_config(config_dir: &Path) -> Vec<u32> {
             pids.push(pid);
         }
     }
+
     pids
 }
 
@@ -125,6 +134,7 @@ fn conflict_message(busy: &[(u16, String)], leftover_pids: &[u32]) -> String {
         let pids: Vec<String> = leftover_pids.iter().map(u32::to_string).collect();
         parts.push(format!("processes from a previous run are still running; stop them with: kill {}", pids.join(" ")));
     }
+
     if !busy.is_empty() {
         let ports: Vec<String> = busy.iter().map(|(port, purpose)| format!("{port} ({purpose})")).collect();
         let verb = if busy.len() == 1 { "is" } else { "are" };
@@ -134,6 +144,7 @@ fn conflict_message(busy: &[(u16, String)], leftover_pids: &[u32]) -> String {
             ports.join(", ")
         ));
     }
+
     parts.join("; ")
 }
 

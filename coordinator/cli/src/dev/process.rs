@@ -68,11 +68,13 @@ impl Binaries {
     pub(super) fn find() -> Result<Self, CommandError> {
         let coordinator = std::env::current_exe()
             .map_err(|error| CommandError::Failed(format!("failed to locate the current executable: {error}")))?;
+
         let name = "atoll-agent";
         let sibling = coordinator.with_file_name(name);
         if sibling.is_file() {
             return Ok(Self { coordinator, agent: sibling });
         }
+
         match find_in_path(name, &std::env::var_os("PATH").unwrap_or_default()) {
             Some(agent) => Ok(Self { coordinator, agent }),
             None => Err(CommandError::Failed(format!(
@@ -152,6 +154,7 @@ impl ProcessSpec {
         if let Some(filter) = &self.log_filter {
             command.env("RUST_LOG", filter);
         }
+
         // With its own process group, the child does not receive the terminal's Ctrl-C, so the
         // supervisor controls the shutdown order.
         command.process_group(0).kill_on_drop(false).spawn()
@@ -163,6 +166,7 @@ impl ProcessSpec {
         let Some(pid) = child.id().and_then(to_pid) else {
             return;
         };
+
         if !shutdown.kill.is_cancelled() {
             // An error means that the process has already exited, so the wait below returns
             // immediately.
@@ -174,6 +178,7 @@ impl ProcessSpec {
                     print_stderr(format_args!("{} did not stop in time; killing it", self.name)),
             }
         }
+
         let _ = kill_process_group(pid, Signal::KILL);
         let _ = child.wait().await;
     }
@@ -190,6 +195,7 @@ impl ProcessSpec {
         let Some(pid) = running_pid().and_then(to_pid) else {
             return;
         };
+
         let exited = async {
             while running_pid().is_some() {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -203,6 +209,7 @@ impl ProcessSpec {
                 () = tokio::time::sleep(POSTGRES_STOP_TIMEOUT) => {}
             }
         }
+
         // SIGQUIT is PostgreSQL's immediate shutdown. The server runs crash recovery at its next
         // start.
         let _ = kill_process(pid, Signal::QUIT);
@@ -232,6 +239,7 @@ fn read_tail(log: &Path) -> io::Result<String> {
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)))?;
+
     let mut bytes = Vec::new();
     file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

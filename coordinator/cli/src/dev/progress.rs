@@ -17,6 +17,7 @@ pub(super) fn spinner() -> ProgressBar {
     if !spinner.is_hidden() {
         spinner.enable_steady_tick(SPINNER_INTERVAL);
     }
+
     spinner
 }
 
@@ -43,6 +44,7 @@ impl StallReporter {
         if now < self.next_report || reason == self.last_reason {
             return false;
         }
+
         *self = Self { last_reason: reason.to_owned(), ..Self::new(now) };
         true
     }

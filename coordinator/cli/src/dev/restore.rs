@@ -69,14 +69,17 @@ impl RecoveryArgs {
                 directory.root().display()
             )));
         }
+
         if let Some(archive) = &self.archive {
             topology.archive = Some(directory.prepare_archive(archive)?);
         }
+
         let has_variables =
             std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with(ARCHIVE_VARIABLE_PREFIX));
         if self.is_restore() && topology.archive.is_none() && !has_variables {
             return Err(CommandError::Usage("--restore-to requires --archive DIR".to_owned()));
         }
+
         Ok(())
     }
 }
@@ -98,12 +101,14 @@ pub(super) async fn wait_for_catalog(
     let mut next_report = Instant::now();
     let mut exits = 0;
     let mut reported: Vec<String> = Vec::new();
+
     while fetch::<PeerHealth>(internal, HEALTH_PATH).await.is_none() {
         let readiness = probe(public, "/readyz").await.and_then(|response| response.json::<ReadinessResponse>().ok());
         let progress = readiness.map(|readiness| readiness.reasons).unwrap_or_default();
         if progress.iter().any(|line| line.starts_with(RECOVERING_PREFIX)) {
             last_activity = Instant::now();
         }
+
         if last_activity.elapsed() >= STALL_TIMEOUT {
             return Err(CommandError::Failed(format!(
                 "the restore has stalled: {}. If a group has no agent, run the command again with more \
@@ -112,6 +117,7 @@ pub(super) async fn wait_for_catalog(
                 cluster.directory.logs_dir().display()
             )));
         }
+
         if Instant::now() >= next_report && !progress.is_empty() {
             for line in progress.iter().filter(|line| !reported.contains(line)) {
                 spinner.suspend(|| print_stderr(line));
@@ -122,24 +128,33 @@ pub(super) async fn wait_for_catalog(
             reported = progress;
             next_report = Instant::now() + REPORT_INTERVAL;
         }
+
         let Ok(exit) = tokio::time::timeout(POLL_INTERVAL, supervisor.next_exit()).await else { continue };
         if exit.name == coordinator_name(1)
             && let Some(error) = cluster.coordinator_spec(1).final_error()
         {
-            let is_empty = error.contains(&RestoreError::EmptyRepository.to_string());
-            return Err(CommandError::Failed(match cluster.topology.archive.as_ref().filter(|_| is_empty) {
-                Some(path) => format!("the archive {} is missing or empty; check --archive", path.display()),
-                None => error,
-            }));
+            return Err(explain_failure(error, &cluster.topology));
         }
+
         spinner.suspend(|| report_exit(&exit));
         exits += 1;
         if exit.restart_delay.is_none() || exits >= MAX_EXITS {
             return Err(cluster.startup_failure(&exit.name));
         }
     }
+
     spinner.suspend(|| print_stderr("the catalog is restored; starting the workers"));
     Ok(())
+}
+
+/// Converts the first coordinator's final error. Names `--archive` if the repository is empty.
+fn explain_failure(error: String, topology: &Topology) -> CommandError {
+    let is_empty = error.contains(&RestoreError::EmptyRepository.to_string());
+    if is_empty && let Some(path) = &topology.archive {
+        return CommandError::Failed(format!("the archive {} is missing or empty; check --archive", path.display()));
+    }
+
+    CommandError::Failed(error)
 }
 
 /// Prints the time that each group reached, and warns of the groups that lack writes.
@@ -168,6 +183,7 @@ fn missing_group_advice(line: &str, topology: &Topology) -> Option<String> {
     let Some(number) = group.strip_prefix('g').and_then(|number| number.parse::<u16>().ok()) else {
         return Some(format!("atoll dev cannot start group {group}, because it names its groups g1, g2 and so on"));
     };
+
     let workers = number.saturating_mul(topology.replicas);
     (workers > topology.workers)
         .then(|| format!("this cluster has no group {group}; if the wait continues, stop and pass --workers {workers}"))

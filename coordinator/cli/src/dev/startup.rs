@@ -48,13 +48,14 @@ struct ClusterClients {
 impl ClusterClients {
     fn new(cluster: &DevCluster) -> Result<Self, CommandError> {
         let topology = &cluster.topology;
-        let secret = Some(SecretString::from(
-            cluster.directory.read_or_create_secret(&cluster.directory.cluster_secret_file())?,
-        ));
+        let secret = cluster.directory.read_or_create_secret(&cluster.directory.cluster_secret_file())?;
+        let secret = Some(SecretString::from(secret));
+
         let build = |url: String, token: &Option<SecretString>| topology.client_builder(&url, token.clone()).build();
         let public = topology.coordinators().map(|number| build(topology.client_url(number), &cluster.api_key));
         let internal = topology.coordinators().map(|number| build(topology.internal_url(number), &secret));
         let agents = topology.workers().map(|number| build(topology.agent_url(number), &secret));
+
         Ok(Self {
             public: public.collect::<Result<_, _>>()?,
             internal: internal.collect::<Result<_, _>>()?,
@@ -71,6 +72,7 @@ pub(super) async fn start_cluster(
 ) -> Result<ClusterFile, CommandError> {
     let clients = ClusterClients::new(cluster)?;
     let spinner = progress::spinner();
+
     tokio::select! {
         cluster_file = start_and_wait(cluster, supervisor, &clients, &spinner) => cluster_file,
         never = show_counts(&clients, &spinner), if !spinner.is_hidden() => match never {},
@@ -82,7 +84,9 @@ async fn show_counts(clients: &ClusterClients, spinner: &ProgressBar) -> Infalli
     let fraction = |up: Vec<bool>| format!("{}/{}", up.iter().filter(|up| **up).count(), up.len());
     loop {
         let coordinators = join_all(clients.public.iter().map(is_healthy));
-        let (coordinators, workers) = join(coordinators, join_all(clients.agents.iter().map(is_worker_up))).await;
+        let workers = join_all(clients.agents.iter().map(is_worker_up));
+        let (coordinators, workers) = join(coordinators, workers).await;
+
         spinner.set_message(format!(": {} coordinators, {} workers up", fraction(coordinators), fraction(workers)));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -104,42 +108,26 @@ async fn start_and_wait(
     if cluster.recovery.is_restore() {
         restore::wait_for_catalog(cluster, supervisor, first, &clients.internal[0], spinner).await?;
     }
-    let deadline = Instant::now() + STARTUP_TIMEOUT;
-    let coordinators = cluster.topology.coordinators().collect();
-    let stall_reporter = StallReporter::new(Instant::now());
+
     let mut waiter = StartupWaiter {
         cluster,
         supervisor,
-        deadline,
-        coordinators,
+        deadline: Instant::now() + STARTUP_TIMEOUT,
+        coordinators: cluster.topology.coordinators().collect(),
         exit_counts: BTreeMap::new(),
         spinner,
-        stall_reporter,
+        stall_reporter: StallReporter::new(Instant::now()),
     };
     if !others.is_empty() {
         // The other coordinators join the first one. Starting them before it is up would only fill
         // their logs with errors.
-        waiter
-            .poll_until(
-                async |_| {
-                    if is_healthy(first).await { Ok(()) } else { Err("coordinator-1: no response yet".to_owned()) }
-                },
-            )
-            .await?;
+        waiter.poll_until(async |_| check_first_coordinator(first).await).await?;
         for number in cluster.topology.coordinators().skip(1) {
             waiter.supervisor.start(cluster.coordinator_spec(number));
         }
     }
-    let check_ready = async |coordinators: &[u16]| {
-        let mut names_by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for number in coordinators {
-            if let Some(reason) = not_ready_reason(&clients.public[usize::from(number - 1)]).await {
-                names_by_reason.entry(reason).or_default().push(coordinator_name(*number));
-            }
-        }
-        if names_by_reason.is_empty() { Ok(()) } else { Err(format_reasons(&names_by_reason, coordinators.len())) }
-    };
-    if let Err(error) = waiter.poll_until(check_ready).await {
+
+    if let Err(error) = waiter.poll_until(async |coordinators| check_ready(clients, coordinators).await).await {
         if Instant::now() < waiter.deadline {
             return Err(error);
         }
@@ -148,25 +136,13 @@ async fn start_and_wait(
         // the local processes, but without waiting, because the deadline has passed.
         spinner.suspend(|| print_stderr(format_args!("{error}; continuing anyway")));
     }
+
     let coordinators = waiter.poll_until(async |coordinators| coordinator_ids(clients, coordinators).await).await?;
     let workers = waiter.poll_until(async |_| worker_ids(clients).await).await?;
     let password = cluster.directory.read_or_create_secret(&cluster.directory.postgres_password_file())?;
     let mut cluster_file = ClusterFile::new(&cluster.directory, &cluster.topology, &password, &coordinators, &workers);
-    let postgres_deadline = deadline.min(Instant::now() + POSTGRES_START_TIMEOUT);
-    loop {
-        cluster_file.refresh_pids(waiter.supervisor);
-        let stopped = cluster_file.workers_without_postgres().join(", ");
-        if cluster_file.has_all_process_ids() && stopped.is_empty() {
-            break;
-        }
-        if cluster_file.has_all_process_ids() && !is_new && Instant::now() >= postgres_deadline {
-            let warning =
-                format!("PostgreSQL is not running on {stopped}; unless its group was removed, check the agent's log");
-            spinner.suspend(|| print_stderr(warning));
-            break;
-        }
-        waiter.pause("not all processes have started").await?;
-    }
+
+    waiter.wait_for_pids(&mut cluster_file, is_new).await?;
     cluster_file.write(&cluster.directory)?;
     Ok(cluster_file)
 }
@@ -198,6 +174,29 @@ impl StartupWaiter<'_> {
         }
     }
 
+    /// Records the PID of every process in `cluster_file`. Unless the cluster is new, a PostgreSQL
+    /// server that does not start within `POSTGRES_START_TIMEOUT` causes only a warning.
+    async fn wait_for_pids(&mut self, cluster_file: &mut ClusterFile, is_new: bool) -> Result<(), CommandError> {
+        let postgres_deadline = self.deadline.min(Instant::now() + POSTGRES_START_TIMEOUT);
+        loop {
+            cluster_file.refresh_pids(self.supervisor);
+            let stopped = cluster_file.workers_without_postgres().join(", ");
+            if cluster_file.has_all_process_ids() && stopped.is_empty() {
+                return Ok(());
+            }
+
+            if cluster_file.has_all_process_ids() && !is_new && Instant::now() >= postgres_deadline {
+                let warning = format!(
+                    "PostgreSQL is not running on {stopped}; unless its group was removed, check the agent's log"
+                );
+                self.spinner.suspend(|| print_stderr(warning));
+                return Ok(());
+            }
+
+            self.pause("not all processes have started").await?;
+        }
+    }
+
     /// Waits for one poll interval or until a process exits.
     ///
     /// # Errors
@@ -205,6 +204,7 @@ impl StartupWaiter<'_> {
     /// The exit of a removed coordinator is tolerated as long as another coordinator remains.
     async fn pause(&mut self, reason: &str) -> Result<(), CommandError> {
         self.stall_reporter.report(self.spinner, reason);
+
         if Instant::now() >= self.deadline {
             return Err(CommandError::Failed(format!(
                 "the cluster is not ready after {} s: {reason}; see the logs in {}",
@@ -212,6 +212,7 @@ impl StartupWaiter<'_> {
                 self.cluster.directory.logs_dir().display()
             )));
         }
+
         tokio::select! {
             exit = self.supervisor.next_exit() => {
                 self.spinner.suspend(|| super::report_exit(&exit));
@@ -219,6 +220,7 @@ impl StartupWaiter<'_> {
                     self.coordinators.retain(|number| coordinator_name(*number) != exit.name);
                     return Ok(());
                 }
+
                 let exit_count = self.exit_counts.entry(exit.name.clone()).or_default();
                 *exit_count += 1;
                 if exit.restart_delay.is_none() || *exit_count >= MAX_STARTUP_EXITS {
@@ -227,8 +229,26 @@ impl StartupWaiter<'_> {
             }
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
+
         Ok(())
     }
+}
+
+/// Succeeds if the first coordinator responds. An `Err` is the reason to keep waiting.
+async fn check_first_coordinator(first: &Client) -> Result<(), String> {
+    if is_healthy(first).await { Ok(()) } else { Err("coordinator-1: no response yet".to_owned()) }
+}
+
+/// Succeeds if all of these coordinators are ready. An `Err` is the reason to keep waiting.
+async fn check_ready(clients: &ClusterClients, numbers: &[u16]) -> Result<(), String> {
+    let mut names_by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for &number in numbers {
+        if let Some(reason) = not_ready_reason(&clients.public[usize::from(number - 1)]).await {
+            names_by_reason.entry(reason).or_default().push(coordinator_name(number));
+        }
+    }
+
+    if names_by_reason.is_empty() { Ok(()) } else { Err(format_reasons(&names_by_reason, numbers.len())) }
 }
 
 /// Formats each reason with the coordinators that report it. Omits the names if all of them do.
@@ -265,6 +285,7 @@ async fn not_ready_reason(client: &Client) -> Option<String> {
     if response.status.is_success() {
         return pending_collections(client).await;
     }
+
     match response.json::<ReadinessResponse>() {
         Ok(readiness) if !readiness.reasons.is_empty() => Some(readiness.reasons.join(", ")),
         Ok(_) | Err(_) => Some("not ready yet".to_owned()),
@@ -279,10 +300,12 @@ async fn pending_collections(client: &Client) -> Option<String> {
         // The cluster requires an API key and no valid one was supplied, so skip this check.
         return None;
     }
+
     let list = probe_response.and_then(|response| response.json::<CollectionList>().ok());
     let Some(CollectionList { collections }) = list else {
         return Some("no response yet".to_owned());
     };
+
     let creating = collections.iter().filter(|collection| collection.state == CollectionState::Creating);
     let names: Vec<String> =
         creating.map(|collection| format!("collection {} is being created", collection.name)).collect();
@@ -294,8 +317,10 @@ async fn coordinator_ids(clients: &ClusterClients, numbers: &[u16]) -> Result<Ve
     let mut ids = Vec::new();
     for &number in numbers {
         let health = fetch::<PeerHealth>(&clients.internal[usize::from(number - 1)], HEALTH_PATH).await;
-        ids.push((number, health.ok_or_else(|| format!("{} has not reported its ID", coordinator_name(number)))?.id));
+        let health = health.ok_or_else(|| format!("{} has not reported its ID", coordinator_name(number)))?;
+        ids.push((number, health.id));
     }
+
     Ok(ids)
 }
 
@@ -306,6 +331,7 @@ async fn worker_ids(clients: &ClusterClients) -> Result<Vec<WorkerId>, String> {
         let id = fetch::<AgentStatus>(agent, STATUS_PATH).await.and_then(|status| status.worker);
         ids.push(id.ok_or_else(|| format!("{} has not reported its ID", worker_name(number)))?);
     }
+
     Ok(ids)
 }
 

@@ -57,8 +57,14 @@ impl Supervisor {
     /// Creates a supervisor with no processes. If `restart` is false, exits are only reported.
     pub(super) fn new(restart: bool) -> Self {
         let (exit_sender, exit_receiver) = mpsc::unbounded_channel();
-        let (coordinators, agents) = Default::default();
-        Self { restart, coordinators, agents, pids: BTreeMap::new(), exit_sender, exit_receiver }
+        Self {
+            restart,
+            coordinators: ProcessGroup::default(),
+            agents: ProcessGroup::default(),
+            pids: BTreeMap::new(),
+            exit_sender,
+            exit_receiver,
+        }
     }
 
     /// Starts a process and supervises it in a background task.
@@ -114,6 +120,7 @@ async fn supervise(
                 // hold it here.
                 let stdin = child.stdin.take();
                 pid.send_replace(child.id());
+
                 let wait_result = tokio::select! {
                     wait_result = child.wait() => wait_result,
                     () = shutdown.stop.cancelled() => {
@@ -122,6 +129,7 @@ async fn supervise(
                         return;
                     }
                 };
+
                 drop(stdin);
                 match wait_result {
                     Ok(status) => (format!("ended ({status})"), status.code() == Some(i32::from(EXIT_REMOVED))),
@@ -131,12 +139,14 @@ async fn supervise(
             Err(error) => (format!("could not be started: {error}"), false),
         };
         pid.send_replace(None);
+
         if started.elapsed() >= STABLE_UPTIME_THRESHOLD {
             backoff.reset();
         }
         let restart_delay = (restart && !is_removed).then(|| backoff.next_delay());
         // The receiver may already be dropped during shutdown.
         let _ = exit_sender.send(ProcessExit { name: process.name.clone(), description, restart_delay, is_removed });
+
         let restart_timer = async {
             match restart_delay {
                 Some(delay) => tokio::time::sleep(delay).await,

@@ -119,6 +119,7 @@ impl Topology {
                 topology.format
             ));
         }
+
         Ok(topology)
     }
 
@@ -132,6 +133,7 @@ impl Topology {
             ("--shards", *shards, self.shards),
             ("--port", port.map(u32::from), u32::from(self.port)),
         ];
+
         let mut conflicts = Vec::new();
         for (flag, requested, existing) in pairs {
             if let Some(requested) = requested
@@ -140,6 +142,7 @@ impl Topology {
                 conflicts.push(format!("{flag} {requested}, but it was created with {flag} {existing}"));
             }
         }
+
         conflicts
     }
 

@@ -65,6 +65,7 @@ impl From<BuildError> for CommandError {
             }
             BuildError::InvalidApiKey | BuildError::Tls(_) => {}
         }
+
         Self::from_chain(&error)
     }
 }
@@ -137,6 +138,7 @@ impl CommandError {
             print_stderr(problem.document.trim_end());
             return;
         }
+
         print_stderr(format_args!("{} {}", output.red("error:"), error_chain(self)));
         for line in self.details() {
             print_stderr(format_args!("  {line}"));
@@ -150,6 +152,7 @@ impl CommandError {
         let Some(problem) = self.problem() else {
             return Vec::new();
         };
+
         let mut lines = Vec::new();
         for error in &problem.errors {
             if error.detail != problem.detail {
@@ -159,12 +162,14 @@ impl CommandError {
                 lines.push(format!("field: {}", error.pointer));
             }
         }
+
         for failure in &problem.failures {
             lines.push(format!("shard {} of group {}: {}", failure.shard, failure.group, failure.reason));
         }
         if let Some(id) = &problem.request_id {
             lines.push(format!("request id: {id}"));
         }
+
         lines
     }
 

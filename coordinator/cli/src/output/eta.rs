@@ -9,10 +9,18 @@ use std::time::{Duration, Instant};
 /// would be too noisy.
 const MIN_OBSERVATION_WINDOW: Duration = Duration::from_secs(2);
 
-/// Tracks a baseline for each move: its phase, the start of the observation, and the work done by
-/// then.
+/// Tracks a baseline for each move.
 #[derive(Debug, Default)]
-pub(crate) struct EtaEstimator(HashMap<MoveId, (MovePhase, Instant, u64)>);
+pub(crate) struct EtaEstimator(HashMap<MoveId, Baseline>);
+
+/// The start of the observation of a move's phase.
+#[derive(Debug, Clone, Copy)]
+struct Baseline {
+    phase: MovePhase,
+    observed_at: Instant,
+    /// The work that was done by then, in rows or percent.
+    done: u64,
+}
 
 impl EtaEstimator {
     /// Returns a suffix such as `, about 20 seconds left`, or an empty string if there is no
@@ -31,17 +39,22 @@ impl EtaEstimator {
             (MovePhase::Indexing, Some(indexes)) => (u64::from(indexes.percent), 100),
             (_, _) => return None,
         };
-        let baseline = self.0.entry(info.id).or_insert((info.phase, now, done));
+
+        let current = Baseline { phase: info.phase, observed_at: now, done };
+        let baseline = self.0.entry(info.id).or_insert(current);
         // Restart the observation on a new phase, and until progress begins, so that waiting and
         // setup time do not lower the rate.
-        if baseline.0 != info.phase || baseline.2 == done {
-            *baseline = (info.phase, now, done);
+        if baseline.phase != info.phase || baseline.done == done {
+            *baseline = current;
         }
-        let (_, since, done_at_start) = *baseline;
-        let elapsed = now.saturating_duration_since(since);
-        let progress = done.saturating_sub(done_at_start);
-        let can_estimate = elapsed >= MIN_OBSERVATION_WINDOW && progress > 0;
-        can_estimate.then(|| elapsed.mul_f64(total.saturating_sub(done) as f64 / progress as f64))
+
+        let elapsed = now.saturating_duration_since(baseline.observed_at);
+        let progress = done.saturating_sub(baseline.done);
+        if elapsed < MIN_OBSERVATION_WINDOW || progress == 0 {
+            return None;
+        }
+
+        Some(elapsed.mul_f64(total.saturating_sub(done) as f64 / progress as f64))
     }
 }
 

@@ -45,31 +45,50 @@ struct TimeSpan {
 
 /// Renders an explanation for a terminal of `width` columns, or for a file if `width` is `None`.
 pub(crate) fn render(explanation: &SearchExplanation, width: Option<usize>) -> String {
-    let glyphs = if width.is_some() { UNICODE } else { ASCII };
     let executed = !explanation.phases.is_empty();
     let mut rows: Vec<ChartRow> = explanation.shards.iter().map(|shard| shard_row(shard, executed)).collect();
     rows.extend(explanation.phases.iter().map(phase_row));
 
+    let mut text = format_chart(&rows, executed, width);
+    if let Some(keyword) = &explanation.keyword {
+        text.push_str(&format!("\n\n{}", format_terms(keyword)));
+    }
+    for warning in &explanation.warnings {
+        text.push('\n');
+        text.push_str(&format_warning(warning));
+    }
+
+    text
+}
+
+/// Formats the table with each row's bar and details. Only an `executed` search has a time axis.
+fn format_chart(rows: &[ChartRow], executed: bool, width: Option<usize>) -> String {
+    let glyphs = if width.is_some() { UNICODE } else { ASCII };
     let columns = rows.iter().map(|row| row.columns.clone());
     let rendered = format_table(&["SHARD>", "WORKER", "STRATEGY", "EF>", "FETCHED>", "HITS>", "MS>"], columns);
+
     // The table trims trailing spaces, so lines must be padded to align the bars.
     let longest = rendered.lines().map(|line| line.chars().count()).max().unwrap_or(0);
     let bar_width = width.map_or(DEFAULT_BAR_WIDTH, |width| width.saturating_sub(longest + 2).max(MIN_BAR_WIDTH));
     let total_ms = rows.iter().filter_map(|row| row.span.as_ref()).map(|span| span.end_ms).fold(0.0, f64::max);
+
     let mut lines = rendered.lines();
     let mut text = lines.next().unwrap_or_default().to_owned();
     if executed {
         let axis = format!("{total_ms:.1} ms");
         text = format!("{text:<longest$}  0{axis:>room$}", room = bar_width - 1);
     }
-    for (line, row) in lines.zip(&rows) {
+
+    for (line, row) in lines.zip(rows) {
         text.push('\n');
         match &row.span {
             Some(span) => {
-                text.push_str(&format!("{line:<longest$}  {}", format_bar(span, total_ms, bar_width, &glyphs)))
+                let bar = format_bar(span, total_ms, bar_width, &glyphs);
+                text.push_str(&format!("{line:<longest$}  {bar}"));
             }
             None => text.push_str(line),
         }
+
         for (i, detail) in row.details.iter().enumerate() {
             let glyph = if i + 1 == row.details.len() { glyphs.last } else { glyphs.branch };
             text.push('\n');
@@ -80,13 +99,7 @@ pub(crate) fn render(explanation: &SearchExplanation, width: Option<usize>) -> S
             text.push_str(&to_single_line(&format!("          {line}"), width));
         }
     }
-    if let Some(keyword) = &explanation.keyword {
-        text.push_str(&format!("\n\n{}", format_terms(keyword)));
-    }
-    for warning in &explanation.warnings {
-        text.push('\n');
-        text.push_str(&format_warning(warning));
-    }
+
     text
 }
 
@@ -100,12 +113,14 @@ fn shard_row(shard: &ShardExplain, executed: bool) -> ChartRow {
         or_dash(shard.run.map(|run| run.hits)),
         or_dash(shard.run.map(|run| format!("{:.1}", run.ms))),
     ];
+
     let span = shard.run.map(|run| TimeSpan {
         start_ms: run.started_ms,
         running_ms: run.started_ms + run.queued_ms,
         end_ms: run.started_ms + run.ms,
     });
     let pg_plan = shard.pg_plan.as_ref().map(pg_plan::format_plan).unwrap_or_default();
+
     ChartRow { columns, span, details: shard_details(shard, executed), pg_plan }
 }
 
@@ -140,6 +155,7 @@ fn shard_details(shard: &ShardExplain, executed: bool) -> Vec<String> {
         None if executed => details.push("did not respond".to_owned()),
         None => {}
     }
+
     details
 }
 
@@ -155,12 +171,15 @@ fn format_plan_reason(shard: &ShardExplain) -> String {
             text.push_str(&format!("; {path} about {:.1} ms", cost_us / 1_000.0));
         }
     }
+
     text
 }
 
 fn phase_row(phase: &PhaseExplain) -> ChartRow {
     let mut columns: [String; 7] = Default::default();
-    (columns[0], columns[6]) = (phase.phase.as_str().to_owned(), format!("{:.1}", phase.ms));
+    columns[0] = phase.phase.as_str().to_owned();
+    columns[6] = format!("{:.1}", phase.ms);
+
     let span =
         TimeSpan { start_ms: phase.started_ms, running_ms: phase.started_ms, end_ms: phase.started_ms + phase.ms };
     ChartRow { columns, span: Some(span), details: Vec::new(), pg_plan: Vec::new() }
@@ -174,10 +193,15 @@ fn format_bar(span: &TimeSpan, total_ms: f64, width: usize, glyphs: &ChartGlyphs
     let first = column(span.start_ms);
     let running = column(span.running_ms);
     let last = column(span.end_ms);
-    let glyph = |at: usize| match at {
-        _ if at < first || at > last => glyphs.idle,
-        _ if at < running => glyphs.waiting,
-        _ => glyphs.running,
+
+    let glyph = |at: usize| {
+        if at < first || at > last {
+            glyphs.idle
+        } else if at < running {
+            glyphs.waiting
+        } else {
+            glyphs.running
+        }
     };
     (0..width).map(glyph).collect()
 }
@@ -188,6 +212,7 @@ fn format_terms(keyword: &KeywordExplain) -> String {
     if terms.is_empty() {
         return "the text has no words".to_owned();
     }
+
     let rows = terms
         .iter()
         .map(|term| [to_single_line(&term.term, None), term.documents.to_string(), format!("{:.3}", term.idf)]);
@@ -204,6 +229,7 @@ fn format_warning(warning: &SearchWarning) -> String {
         1 => format!(" on shard {}", shards[0]),
         _ => format!(" on shards {}", shards.join(", ")),
     };
+
     format!("warning: {code}{location}: {}", warning.detail)
 }
 

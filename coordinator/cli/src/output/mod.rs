@@ -35,13 +35,18 @@ impl CliOutput {
         } else {
             None
         };
-        Self { json, width, use_color: io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none() }
+
+        let use_color = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+        Self { json, width, use_color }
     }
 
     /// Prints a line to standard output. A broken pipe (`… | head`) is ignored, so the command
     /// still finishes its work and exits with its normal status.
     pub(crate) fn print_line(&self, text: impl Display) -> Result<(), CommandError> {
-        self.print_line_strict(text).or_else(|error| if error.is_broken_pipe() { Ok(()) } else { Err(error) })
+        match self.print_line_strict(text) {
+            Err(error) if error.is_broken_pipe() => Ok(()),
+            result => result,
+        }
     }
 
     /// Prints a line to standard output, and fails on a broken pipe. For commands that should stop
@@ -104,12 +109,14 @@ where
     for row in rows {
         table.add_row(row.into_iter().collect::<Vec<_>>());
     }
+
     for (column, title) in table.column_iter_mut().zip(header) {
         column.set_padding((0, 2));
         if title.ends_with('>') {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
+
     table.trim_fmt()
 }
 
@@ -128,6 +135,7 @@ pub(crate) fn to_single_line(text: &str, width: Option<usize>) -> String {
     if flat.chars().count() <= width {
         return flat;
     }
+
     let mut truncated: String = flat.chars().take(width.saturating_sub(1)).collect();
     truncated.truncate(truncated.trim_end().len());
     truncated.push('…');
@@ -143,6 +151,7 @@ pub(crate) fn format_bytes(size: u64) -> String {
         amount /= 1024.0;
         unit += 1;
     }
+
     if unit == 0 { format!("{size} B") } else { format!("{amount:.1} {}", UNITS[unit]) }
 }
 

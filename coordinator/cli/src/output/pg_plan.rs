@@ -26,6 +26,7 @@ pub(crate) fn format_plan(plan: &Value) -> Vec<String> {
             lines.push(format!("{time}: {ms:.3} ms"));
         }
     }
+
     lines
 }
 
@@ -33,12 +34,16 @@ fn push_node(node: &Value, depth: usize, lines: &mut Vec<String>) {
     let indent = "      ".repeat(depth);
     let arrow = if depth == 0 { "" } else { "->  " };
     lines.push(format!("{}{arrow}{}", indent.get(4..).unwrap_or_default(), format_headline(node)));
+
     for name in NODE_PROPERTIES {
         if let Some(value) = node.get(name).filter(|value| !is_null_or_zero(value)) {
             lines.push(format!("{indent}  {name}: {}", format_value(value)));
         }
     }
-    lines.extend(format_buffers(node).map(|buffers| format!("{indent}  Buffers: {buffers}")));
+    if let Some(buffers) = format_buffers(node) {
+        lines.push(format!("{indent}  Buffers: {buffers}"));
+    }
+
     for child in node["Plans"].as_array().into_iter().flatten() {
         push_node(child, depth + 1, lines);
     }
@@ -53,6 +58,7 @@ fn format_headline(node: &Value) -> String {
             headline.push_str(&format!(" {word} {name}"));
         }
     }
+
     let number = |name: &str| format_value(&node[name]);
     headline.push_str(&format!(
         "  (cost={}..{} rows={})",
@@ -69,15 +75,18 @@ fn format_headline(node: &Value) -> String {
             number("Actual Loops")
         ));
     }
+
     headline
 }
 
 fn format_buffers(node: &Value) -> Option<String> {
-    let part = |(word, name): (&str, &str)| {
-        node[name].as_u64().filter(|blocks| *blocks > 0).map(|blocks| format!("{word}={blocks}"))
-    };
-    let parts: Vec<String> =
-        [("hit", "Shared Hit Blocks"), ("read", "Shared Read Blocks")].into_iter().filter_map(part).collect();
+    let mut parts = Vec::new();
+    for (word, name) in [("hit", "Shared Hit Blocks"), ("read", "Shared Read Blocks")] {
+        if let Some(blocks) = node[name].as_u64().filter(|blocks| *blocks > 0) {
+            parts.push(format!("{word}={blocks}"));
+        }
+    }
+
     (!parts.is_empty()).then(|| format!("shared {}", parts.join(" ")))
 }
 

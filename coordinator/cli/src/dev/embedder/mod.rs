@@ -38,12 +38,14 @@ pub(super) enum EmbedderState {
 /// the last change. The embedder exits with this process, because its stdin is then closed.
 pub(super) fn start(directory: &ClusterDirectory, port: Option<u16>) -> watch::Receiver<EmbedderState> {
     let Some(port) = port else { return watch::channel(EmbedderState::Disabled).1 };
+
     let log_file = directory.log_file("embedder");
     let started = build_command(directory, port).and_then(|mut command| Ok((spawn(&mut command)?, command)));
     let (child, mut command) = match started {
         Ok(started) => started,
         Err(error) => return watch::channel(EmbedderState::Failed(atoll_proto::error_chain(&error))).1,
     };
+
     let (sender, receiver) = watch::channel(EmbedderState::Starting(format!("loading {MODEL}")));
     tokio::spawn(async move {
         let reason = forward_progress(child, &sender).await;
@@ -51,6 +53,7 @@ pub(super) fn start(directory: &ClusterDirectory, port: Option<u16>) -> watch::R
             sender.send_replace(EmbedderState::Failed(format!("{reason} (see {})", log_file.display())));
             return;
         }
+
         // The state stays `Serving`, so the collection keeps its embedder. Writes then fail until
         // the restart, instead of leaving the vectors of old values in place.
         drop(sender);
@@ -62,6 +65,7 @@ pub(super) fn start(directory: &ClusterDirectory, port: Option<u16>) -> watch::R
             }
         }
     });
+
     receiver
 }
 
@@ -70,6 +74,7 @@ fn build_command(directory: &ClusterDirectory, port: u16) -> Result<Command, Com
     let log_file = directory.log_file("embedder");
     write_file(&script, SCRIPT.trim_end(), 0o644)?;
     let log = File::create(&log_file).map_err(file_error("create", &log_file))?;
+
     let mut command = Command::new("python3");
     // `-I` keeps the user's own Python packages and settings out of the process.
     command.arg("-I").arg(script).arg(port.to_string());
@@ -85,6 +90,7 @@ fn spawn(command: &mut Command) -> Result<Child, CommandError> {
 async fn forward_progress(mut child: Child, state: &watch::Sender<EmbedderState>) -> String {
     let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
     let mut reason = "the process exited".to_owned();
+
     while let Ok(Some(line)) = lines.next_line().await {
         if let Some(error) = line.strip_prefix("error: ") {
             error.clone_into(&mut reason);
@@ -92,6 +98,7 @@ async fn forward_progress(mut child: Child, state: &watch::Sender<EmbedderState>
             state.send_replace(if line == "ready" { EmbedderState::Serving } else { EmbedderState::Starting(line) });
         }
     }
+
     // The wait only reaps the process.
     let _ = child.wait().await;
     reason

@@ -66,6 +66,7 @@ async fn load_once(directory: &ClusterDirectory, client: &Client, command_prefix
         ));
         return Ok(());
     }
+
     load_missing(client).await?;
     write_file(&marker, "`atoll dev --sample` does not load the sample again while this file exists", 0o644)
 }
@@ -75,18 +76,20 @@ async fn load_once(directory: &ClusterDirectory, client: &Client, command_prefix
 async fn load_missing(client: &Client) -> Result<(), CommandError> {
     let collection = collection_name();
     wait_until_active(client, &collection).await?;
+
     let missing = missing_entries(client).await?;
     if missing.is_empty() {
         print_stderr("sample: nothing to load, every entry is there already");
         return Ok(());
     }
+
     print_stderr(format_args!("sample: loading {} entries into {COLLECTION}", missing.len()));
-    let rows = ImportReader::new(Cursor::new(missing.concat()))
-        .map_err(corrupt_sample_error)?
-        .with_limit(missing.len() as u64);
+    let reader = ImportReader::new(Cursor::new(missing.concat())).map_err(corrupt_sample_error)?;
+    let rows = reader.with_limit(missing.len() as u64);
     let bar = progress_bar(rows.expected_entries());
     let outcome = upload(client, &collection, rows, |line| bar.set_position(line.written + line.failed)).await;
     bar.finish_and_clear();
+
     let report = outcome?;
     if let Some(problem) = report.problem {
         return Err(CommandError::Failed(format!("the sample was only partially loaded: {problem}")));
@@ -97,6 +100,7 @@ async fn load_missing(client: &Client) -> Result<(), CommandError> {
             report.failed, failure.problem
         )));
     }
+
     print_stderr(format_args!("sample: {} entries written", report.written));
     Ok(())
 }
@@ -105,10 +109,12 @@ async fn load_missing(client: &Client) -> Result<(), CommandError> {
 /// search.
 pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     load_missing(client).await?;
+
     let (namespace, key) = EXAMPLE_ENTRY;
     let query =
         json!({"like": {"namespace": namespace, "key": key}, "k": EXAMPLE_HITS, "all": true, "include": ["value"]});
     let response = client.post(&format!("/v1/collections/{COLLECTION}/search"), &query).await?;
+
     let command = format!("atoll search --like {namespace}:{key} -k {EXAMPLE_HITS}");
     output.print_response(&response, |response: SearchResponse| format_example(&command, &response))
 }
@@ -130,6 +136,7 @@ async fn wait_until_active(client: &Client, collection: &CollectionName) -> Resu
                 COLLECTION_READY_TIMEOUT.as_secs()
             )));
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -141,18 +148,26 @@ async fn missing_entries(client: &Client) -> Result<Vec<Vec<u8>>, CommandError> 
     while let Some(chunk) = rows.next_chunk().map_err(corrupt_sample_error)? {
         text.extend_from_slice(&chunk);
     }
+
     let lines: Vec<&[u8]> = text.split_inclusive(|byte| *byte == b'\n').collect();
     let mut missing = Vec::new();
     for lines in lines.chunks(limits::MAX_BATCH_ENTRIES) {
         let ids: Result<Vec<SampleEntryId>, _> = lines.iter().map(|line| serde_json::from_slice(line)).collect();
         let ids = ids.map_err(corrupt_sample_error)?;
+
         let body = json!({ "ids": ids, "include": [] });
         let path = format!("/v1/collections/{COLLECTION}/entries/get");
         let stored: EntryList = client.post(&path, &body).await?.json()?;
         let stored = stored.entries.into_iter().map(|Entry { namespace, key, .. }| SampleEntryId { namespace, key });
         let stored: BTreeSet<SampleEntryId> = stored.collect();
-        missing.extend(lines.iter().zip(&ids).filter(|(_, id)| !stored.contains(*id)).map(|(line, _)| line.to_vec()));
+
+        for (line, id) in lines.iter().zip(&ids) {
+            if !stored.contains(id) {
+                missing.push(line.to_vec());
+            }
+        }
     }
+
     Ok(missing)
 }
 

@@ -52,6 +52,7 @@ impl TextSearchSetup<'_> {
                     self.apply(false).await;
                 }
             }
+
             if self.embedder.changed().await.is_err() {
                 return;
             }
@@ -75,6 +76,7 @@ impl TextSearchSetup<'_> {
         if !self.has_sample {
             return Ok(None);
         }
+
         let name = collection_name();
         let current = self.client.get_collection(&name).await?.settings;
         let mut settings = current.clone();
@@ -85,9 +87,11 @@ impl TextSearchSetup<'_> {
             let is_usable = is_serving && settings.dimensions == Some(embedder::DIMENSIONS);
             settings.embedder = is_usable.then(|| embedder::NAME.to_owned());
         }
+
         if settings != current {
             self.client.put_collection(&name, &settings).await?;
         }
+
         Ok(Some(if settings.embedder.is_some() { SearchMode::Vector } else { SearchMode::Keyword }))
     }
 
@@ -95,6 +99,7 @@ impl TextSearchSetup<'_> {
         let query = json!({"text": QUESTION, "mode": mode, "k": EXAMPLE_HITS, "all": true, "include": ["value"]});
         let path = format!("/v1/collections/{COLLECTION}/search");
         let response: SearchResponse = self.client.post(&path, &query).await?.json()?;
+
         let command = format!("{} {}", self.command_prefix, question_command());
         print_stderr(format_args!("\n{}", format_example(&command, &response)));
         Ok(())
