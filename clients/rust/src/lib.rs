@@ -27,7 +27,8 @@
 //!     .build()?;
 //!
 //! let collection = CollectionName::parse("memory_entries")?;
-//! let (namespace, key) = (Namespace::parse("notes")?, EntryKey::parse("n-1")?);
+//! let namespace = Namespace::parse("notes")?;
+//! let key = EntryKey::parse("n-1")?;
 //! let vector = Vector::new(vec![0.1; 384])?;
 //! let entry = EntryBody {
 //!     value: Some("buy milk".to_owned()),

@@ -174,10 +174,12 @@ fn print_group(group: &GroupInfo, output: &CliOutput) -> Result<(), CommandError
 fn render_loss_prompt(group: &GroupInfo, survivor: &WorkerName) -> String {
     let rows = group.members.iter().map(|member| {
         let position = member.position.as_ref();
-        let last_seen = match (member.up, member.last_seen_seconds_ago) {
-            (true, _) => "just now".to_owned(),
-            (false, Some(seconds)) => format!("{seconds} s ago"),
-            (false, None) => "never".to_owned(),
+        let last_seen = if member.up {
+            "just now".to_owned()
+        } else if let Some(seconds) = member.last_seen_seconds_ago {
+            format!("{seconds} s ago")
+        } else {
+            "never".to_owned()
         };
 
         [

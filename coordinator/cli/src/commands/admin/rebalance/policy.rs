@@ -131,10 +131,12 @@ fn render_policy(info: &RebalancePolicyInfo) -> String {
 
     let by = measure_label(*by);
     let size_limit = format_bytes(*max_shard_bytes);
-    let next = match (enabled, next_at) {
-        (true, Some(next_at)) => format!("next at {next_at}"),
-        (true, None) => "never due".to_owned(),
-        (false, _) => "off: run `atoll rebalance policy --enable` to turn it on".to_owned(),
+    let next = if !*enabled {
+        "off: run `atoll rebalance policy --enable` to turn it on".to_owned()
+    } else if let Some(next_at) = next_at {
+        format!("next at {next_at}")
+    } else {
+        "never due".to_owned()
     };
     let window = match window_minutes {
         Some(minutes) => {
