@@ -47,6 +47,9 @@ impl Client {
     }
 
     pub(crate) fn from_settings(settings: ClientSettings) -> Self {
+        debug_assert!(!settings.urls.is_empty(), "a client has at least one URL");
+        debug_assert!(settings.urls.iter().all(|url| !url.ends_with('/')), "a base URL has no trailing slash");
+
         let pool = Pool::builder(TokioExecutor::new()).build(settings.connector.clone());
         Self(Arc::new(ClientInner { settings, pool, current_url: AtomicUsize::new(0) }))
     }

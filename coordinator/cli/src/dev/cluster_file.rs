@@ -54,6 +54,8 @@ impl ClusterFile {
         coordinators: &[(u16, CoordinatorId)],
         workers: &[WorkerId],
     ) -> Self {
+        debug_assert_eq!(workers.len(), usize::from(topology.workers), "every worker has an ID");
+
         let coordinators = coordinators.iter().map(|(number, id)| CoordinatorEntry {
             number: *number,
             id: *id,

@@ -69,6 +69,8 @@ impl Supervisor {
 
     /// Starts a process and supervises it in a background task.
     pub(super) fn start(&mut self, process: ProcessSpec) {
+        debug_assert!(!self.pids.contains_key(&process.name), "a process has only one supervising task");
+
         let group = if process.postgres_data_dir.is_some() { &mut self.agents } else { &mut self.coordinators };
         let pid = watch::Sender::new(None);
         self.pids.insert(process.name.clone(), pid.subscribe());

@@ -167,19 +167,23 @@ impl Topology {
 
     /// Returns the port of a coordinator's public API.
     pub(super) fn client_port(&self, coordinator: u16) -> u16 {
+        debug_assert!((1..=self.coordinators).contains(&coordinator), "only the cluster's coordinators have ports");
         self.port + coordinator - 1
     }
 
     /// Returns the port on which a coordinator serves other coordinators and agents.
     pub(super) fn internal_port(&self, coordinator: u16) -> u16 {
+        debug_assert!((1..=self.coordinators).contains(&coordinator), "only the cluster's coordinators have ports");
         self.port + INTERNAL_PORT_OFFSET + coordinator - 1
     }
 
     pub(super) fn agent_port(&self, worker: u16) -> u16 {
+        debug_assert!((1..=self.workers).contains(&worker), "only the cluster's workers have ports");
         self.port + AGENT_PORT_OFFSET + worker - 1
     }
 
     pub(super) fn postgres_port(&self, worker: u16) -> u16 {
+        debug_assert!((1..=self.workers).contains(&worker), "only the cluster's workers have ports");
         self.port + POSTGRES_PORT_OFFSET + worker - 1
     }
 

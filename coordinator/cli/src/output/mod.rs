@@ -107,7 +107,9 @@ where
     table.load_style(presets::NOTHING);
     table.set_header(header.iter().map(|title| title.trim_end_matches('>')).collect::<Vec<_>>());
     for row in rows {
-        table.add_row(row.into_iter().collect::<Vec<_>>());
+        let cells: Vec<String> = row.into_iter().collect();
+        debug_assert_eq!(cells.len(), header.len(), "a row has one cell per title");
+        table.add_row(cells);
     }
 
     for (column, title) in table.column_iter_mut().zip(header) {

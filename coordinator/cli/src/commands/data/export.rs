@@ -227,6 +227,7 @@ async fn copy_lines<T>(
         tokio::task::yield_now().await;
     }
 
+    debug_assert!(pending.iter().rev().skip(1).all(|byte| *byte != b'\n'), "only the last line is held back");
     if let Ok(ErrorTrailer { problem }) = serde_json::from_slice(&pending) {
         writer.flush().map_err(write_error)?;
         let problem = ApiError::parse(problem.get()).map_err(|source| CommandError::invalid_line(client, source))?;

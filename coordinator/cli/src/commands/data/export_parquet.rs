@@ -157,6 +157,11 @@ fn write_column<T: DataType, W: Write + Send>(
     definitions: &[i16],
     repetitions: Option<&[i16]>,
 ) -> Result<(), ParquetError> {
+    debug_assert!(
+        repetitions.is_none_or(|levels| levels.len() == definitions.len()),
+        "each definition level has a repetition level"
+    );
+
     let mut column = group.next_column()?.expect("the export schema has a column for each field");
     column.typed::<T>().write_batch(values, Some(definitions), repetitions)?;
     column.close()

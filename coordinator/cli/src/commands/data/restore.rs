@@ -306,6 +306,8 @@ impl BackupReader {
 
     /// Reads and checks the first line, and stores its catalog.
     fn read_header(&mut self) -> Result<(), CommandError> {
+        debug_assert_eq!(self.lines_read, 0, "validation starts at the first line");
+
         let mut line = Vec::new();
         let first_line = match self.next_entry(&mut line) {
             Err(ImportInputError::Read { source, .. }) if source.kind() == io::ErrorKind::InvalidData => None,

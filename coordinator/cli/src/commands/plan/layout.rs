@@ -114,6 +114,8 @@ impl CapacityPlan {
 
         let groups = shards.div_ceil(capacity - HEADROOM_SHARDS);
         let shards_per_group = shards.div_ceil(groups);
+        debug_assert!(shards_per_group + HEADROOM_SHARDS <= capacity, "the fullest server keeps its headroom");
+
         Some(Self {
             shards,
             groups,

@@ -81,6 +81,7 @@ pub(super) fn plan_rounds(shards: &[ShardInfo], target: usize) -> Result<Vec<Vec
         let round: Vec<SharedShard> = shared.drain(..widest.min(missing)).collect();
 
         for &SharedShard { shard, ring_points, bytes } in &round {
+            debug_assert!(ring_points >= 2, "both halves of a split get a ring point");
             let kept = SharedShard { shard, ring_points: ring_points / 2, bytes: bytes / 2 };
             shared.extend([kept, SharedShard { shard: None, ring_points: ring_points.div_ceil(2), ..kept }]);
         }

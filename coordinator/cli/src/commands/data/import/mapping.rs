@@ -126,6 +126,7 @@ impl Mapping {
             return Err(format!("no key column found; pass --row-keys, or --key-column with one of: {all_columns}"));
         }
 
+        debug_assert_ne!(options.row_keys, columns.contains_key(&EntryField::Key), "keys have exactly one source");
         let infers_types = schema.is_untyped;
         let keeps_nulls = !schema.langchain_layout.is_empty();
         Ok(Self { columns, detected_per_row, options: options.clone(), infers_types, keeps_nulls })

@@ -49,6 +49,8 @@ pub(super) struct Row {
 
 impl Row {
     fn new(position: u64, line: Vec<u8>, error: Option<String>) -> Self {
+        debug_assert!(!line.contains(&b'\n'), "a row is one line, so that a failure's line number identifies its row");
+
         // The text search is much faster than parsing, but also matches within the metadata.
         let has_null_vector = str::from_utf8(&line).is_ok_and(|text| text.contains("\"vector\":null"))
             && serde_json::from_slice::<Cells>(&line)

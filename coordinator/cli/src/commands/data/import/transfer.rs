@@ -168,6 +168,8 @@ impl Transfer<'_> {
         let last_listed = progress.first_failures.iter().flatten().map(|failure| failure.line as usize).max();
         let mut rejected = match_failures(&segment.sent, progress);
         if self.rejects.is_some() && rejected.len() < failed {
+            debug_assert!(segment.saves_rejects, "rows can be sent again only if the segment has kept their lines");
+
             // Only the coordinator can check the API key's grant. Send the remaining rows again,
             // in requests so small that it lists every rejection.
             let rest = segment.sent.get(last_listed.unwrap_or(0)..).unwrap_or_default();

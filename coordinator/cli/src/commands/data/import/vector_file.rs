@@ -109,6 +109,8 @@ impl VectorReader {
     }
 
     fn with_layout(reader: Box<dyn Read + Send>, layout: Layout, len_bytes: u64) -> io::Result<Self> {
+        debug_assert!(matches!(layout.float_bytes, 2 | 4 | 8), "a float has 2, 4 or 8 bytes");
+
         let Layout { rows, dimensions, .. } = layout;
         if dimensions == 0 || layout.file_bytes() != Some(len_bytes) {
             return Err(invalid(format!(
