@@ -5,6 +5,29 @@
 //! The *cutover* (phase `Fencing`) blocks writes on the source, waits until a last *marker* write
 //! reaches the target, and renames both schemas. The *switch* then changes the owner in the
 //! catalog.
+//!
+//! # Crashes
+//!
+//! The driver persists only phase transitions and finished cleanup items, both in the catalog. A new
+//! leader repeats the current phase from its first command, which is safe because every command is
+//! idempotent. Each command and proposal carries the catalog version that started its phase, so one
+//! that a former leader sent cannot undo the work of a later phase.
+//!
+//! | The leader crashes | Left behind | The next leader |
+//! | --- | --- | --- |
+//! | Before the cutover | Replication objects and a copy. The source serves the shard. | Repeats the phase. |
+//! | After `Fence` | A write lock, which expires after `max_write_pause_ms`. | Repeats the cutover. |
+//! | After `RetireSchema` or `TakeOver` | Renamed schemas. **The shard is unavailable.** | Repeats the cutover. |
+//! | After `Switching` is committed | The retired schema. The target serves the shard. | Cleans up. |
+//! | In a rollback | The job's cleanup items. The source may still be retired. | Continues the rollback. |
+//!
+//! The crash of an agent or a server appears as a failed command, which the driver reports to
+//! `next_step`:
+//!
+//! - Before the cutover, the command or the verification is retried, up to a limit that aborts the move.
+//! - In the cutover, one failure or an exceeded write pause ends the attempt. The leader commits
+//!   `CatchingUp` before it undoes the renames, so that the catalog rejects a late `Switching`.
+//! - After the switch, the move never rolls back. Cleanup is retried until the server returns.
 
 use super::write_pause::WritePauseTracker;
 use crate::agents::AgentClient;
@@ -89,10 +112,12 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: MoveId, re
         last_logged_failure: None,
         proposal_failures: FailureStreak::default(),
     };
+
     loop {
         let routing = routing_watch.borrow_and_update().clone();
         let Some(job) = routing.catalog.moves.get(&id).cloned() else { return };
         driver.observe(&routing.catalog, &job);
+
         let mut phase_watch = routing_watch.clone();
         let phase_change = wait_for_phase_change(&mut phase_watch, id, job.changed_at);
         match next_step(&job, &driver.progress) {
@@ -113,6 +138,7 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: MoveId, re
                 driver.propose(command).await;
             }
         }
+
         if routing_watch.has_changed().is_err() {
             return;
         }
@@ -125,10 +151,11 @@ async fn wait_for_phase_change(
     id: MoveId,
     version: CatalogVersion,
 ) {
-    let changed =
-        routing_watch.wait_for(|routing| routing.catalog.moves.get(&id).is_none_or(|job| job.changed_at != version));
+    let has_changed =
+        |routing: &Arc<RoutingTable>| routing.catalog.moves.get(&id).is_none_or(|job| job.changed_at != version);
+
     // An error means that the coordinator is shutting down. The caller checks for that.
-    let _ = changed.await;
+    let _ = routing_watch.wait_for(has_changed).await;
 }
 
 /// Completes when the agent or its server has failed `MAX_FAILED_HEALTH_CHECKS` checks in a row.
@@ -136,21 +163,50 @@ async fn wait_until_unresponsive(agents: &AgentClient, agent_url: &str) {
     let mut failures = 0;
     while failures < MAX_FAILED_HEALTH_CHECKS {
         sleep(HEALTH_CHECK_INTERVAL).await;
+
         let status = agents.status(agent_url, Instant::now() + HEALTH_CHECK_TIMEOUT).await;
-        failures = if status.is_ok_and(|status| status.postgres_up) { 0 } else { failures + 1 };
+        let is_healthy = status.is_ok_and(|status| status.postgres_up);
+        failures = if is_healthy { 0 } else { failures + 1 };
     }
+}
+
+/// Sends each command to its group concurrently, and waits for all replies.
+async fn send_to_groups(
+    agents: &AgentClient,
+    catalog: &Catalog,
+    commands: Vec<MoveCommand>,
+    sent_at: Instant,
+    timeout: Duration,
+) -> Vec<GroupReply> {
+    let has_several_groups = commands.len() > 1;
+    let in_flight = AtomicUsize::new(0);
+
+    let mut calls = Vec::new();
+    for command in commands {
+        // Each source blocks its writes until its own `UndoRetire` succeeds.
+        let call = if has_several_groups && command.operation == MoveOperation::UndoRetire {
+            Either::Left(send_with_retries(agents, catalog, command, sent_at + timeout, &in_flight))
+        } else {
+            Either::Right(send_command(agents, catalog, command, timeout))
+        };
+        calls.push(call);
+    }
+
+    join_all(calls).await
 }
 
 /// Sends a command to one group's agent, and waits for at most `timeout`.
 async fn send_command(agents: &AgentClient, catalog: &Catalog, command: MoveCommand, timeout: Duration) -> GroupReply {
     let group = command.spec.group;
     let agent_url = &catalog.primary(&catalog.groups[&group]).agent_url;
+
     let result = tokio::select! {
         result = agents.send_move_command(agent_url, &command, Instant::now() + timeout) => result,
         () = wait_until_unresponsive(agents, agent_url), if timeout == LONG_COMMAND_TIMEOUT => {
             Err(CallError::Timeout { url: agent_url.clone() })
         }
     };
+
     GroupReply { group, result, received_at: Instant::now() }
 }
 
@@ -165,12 +221,14 @@ async fn send_with_retries(
 ) -> GroupReply {
     loop {
         let timeout = deadline.saturating_duration_since(Instant::now());
+
         in_flight.fetch_add(1, Ordering::Relaxed);
         let reply = send_command(agents, catalog, command.clone(), timeout).await;
         in_flight.fetch_sub(1, Ordering::Relaxed);
         if reply.result.is_ok() {
             return reply;
         }
+
         sleep(UNDO_RETRY_DELAY).await;
         if in_flight.load(Ordering::Relaxed) == 0 || Instant::now() >= deadline {
             return reply;
@@ -180,17 +238,40 @@ async fn send_with_retries(
 
 /// Returns the timeout of a command that is sent `phase_ms` after the start of the job's phase.
 fn command_timeout(job: &MoveJob, operation: MoveOperation, phase_ms: u64) -> Duration {
+    if job.phase == MovePhase::Fencing {
+        // All steps of the cutover share the `max_write_pause_ms` budget.
+        let remaining_ms = u64::from(job.max_write_pause_ms).saturating_sub(phase_ms);
+        return Duration::from_millis(remaining_ms);
+    }
+
     let is_long =
         matches!(operation, MoveOperation::BuildIndexes | MoveOperation::Checksum { .. } | MoveOperation::ChecksumAt)
             || (operation == MoveOperation::WaitForMarker && job.is_reshard());
-    match job.phase == MovePhase::Fencing {
-        // All steps of the cutover share the `max_write_pause_ms` budget.
-        true => Duration::from_millis(u64::from(job.max_write_pause_ms).saturating_sub(phase_ms)),
-        false if operation == MoveOperation::UndoTakeOver && !job.is_reshard() => UNDO_TAKE_OVER_TIMEOUT,
-        false if is_long => LONG_COMMAND_TIMEOUT,
-        false if operation == MoveOperation::UndoRetire || !job.phase.is_cancellable() => CLEANUP_TIMEOUT,
-        false => COMMAND_TIMEOUT,
+
+    if operation == MoveOperation::UndoTakeOver && !job.is_reshard() {
+        UNDO_TAKE_OVER_TIMEOUT
+    } else if is_long {
+        LONG_COMMAND_TIMEOUT
+    } else if operation == MoveOperation::UndoRetire || !job.phase.is_cancellable() {
+        CLEANUP_TIMEOUT
+    } else {
+        COMMAND_TIMEOUT
     }
+}
+
+/// Combines the replies of one side, or returns the first failure. In a resharding job, the failure
+/// names its group.
+fn combine_replies(catalog: &Catalog, job: &MoveJob, replies: Vec<GroupReply>) -> Result<SideResponse, String> {
+    let describe = |group: GroupId, error: CallError| {
+        let reason = describe_failure(&error);
+        if job.is_reshard() { format!("group {}: {reason}", catalog.group_name(group)) } else { reason }
+    };
+
+    let results = replies.into_iter().map(|GroupReply { group, result, .. }| {
+        let result = result.map_err(|error| describe(group, error));
+        (group, result)
+    });
+    SideResponse::combine(results)
 }
 
 fn describe_failure(error: &CallError) -> String {
@@ -231,21 +312,28 @@ impl MoveDriver {
     fn observe(&mut self, catalog: &Catalog, job: &MoveJob) {
         let started_at = match self.phase_start {
             Some((version, started_at)) if version == job.changed_at => started_at,
-            Some(_) | None => {
-                let shard = job.shard();
-                tracing::info!(id = %self.id, %shard, phase = %job.phase, error = job.error, "move phase");
-                self.progress = PhaseProgress::default();
-                self.last_logged_failure = None;
-                let now = Instant::now();
-                if job.phase.has_switched() {
-                    self.write_pause.end(now);
-                }
-                self.phase_start = Some((job.changed_at, now));
-                now
-            }
+            Some(_) | None => self.enter_phase(job),
         };
+
         self.progress.phase_ms = millis(started_at.elapsed());
         self.progress.may_start = catalog.move_wait_reason(self.id).is_none();
+    }
+
+    /// Discards the previous phase's progress. Returns the start time of the job's phase.
+    fn enter_phase(&mut self, job: &MoveJob) -> Instant {
+        let shard = job.shard();
+        tracing::info!(id = %self.id, %shard, phase = %job.phase, error = job.error, "move phase");
+
+        self.progress = PhaseProgress::default();
+        self.last_logged_failure = None;
+
+        let now = Instant::now();
+        self.phase_start = Some((job.changed_at, now));
+        if job.phase.has_switched() {
+            self.write_pause.end(now);
+        }
+
+        now
     }
 
     /// Sends `operation` to every group of one side concurrently, and records the combined result. A
@@ -255,11 +343,13 @@ impl MoveDriver {
         let Some(commands) = self.commands(catalog, job, side, operation) else {
             return sleep(RETRY_DELAY).await;
         };
+
         if operation == MoveOperation::CreatePublication {
             if let Some(reason) = catalog.check_targets_archive(job) {
                 self.progress.permanent_failure = Some(reason);
                 return;
             }
+
             // A restore can resolve the job only if the WAL of each of its groups contains it.
             let groups: Vec<GroupId> = catalog.groups.keys().copied().filter(|id| job.involves_group(*id)).collect();
             let started_at = Instant::now();
@@ -267,47 +357,37 @@ impl MoveDriver {
                 return self.handle_failure(job, operation, reason, millis(started_at.elapsed())).await;
             }
         }
+
         if operation == MoveOperation::RetireSchema {
             // The source's lock expires automatically, but a renamed schema keeps blocking writes.
             self.write_pause.remove_limit();
         }
+
         let sent_at = Instant::now();
         let timeout = command_timeout(job, operation, self.progress.phase_ms);
-        let in_flight = AtomicUsize::new(0);
-        let mut calls = Vec::new();
-        // Each source blocks its writes until its own `UndoRetire` succeeds.
-        let retries = operation == MoveOperation::UndoRetire && commands.len() > 1;
-        for command in commands {
-            calls.push(if retries {
-                Either::Left(send_with_retries(&self.agents, catalog, command, sent_at + timeout, &in_flight))
-            } else {
-                Either::Right(send_command(&self.agents, catalog, command, timeout))
-            });
+        let replies = send_to_groups(&self.agents, catalog, commands, sent_at, timeout).await;
+
+        if let MoveOperation::Fence { max_pause_ms } = operation {
+            self.begin_write_pause(&replies, sent_at, max_pause_ms);
         }
-        let replies = join_all(calls).await;
-        if let MoveOperation::Fence { max_pause_ms } = operation
-            && let Some(since) = replies.iter().filter_map(|reply| reply.locked_at(sent_at)).min()
-        {
-            self.write_pause.begin(since, since.elapsed() + Duration::from_millis(u64::from(max_pause_ms)));
-        }
+
         self.progress.permanent_failure = replies.iter().find_map(|reply| reply.permanent_failure(catalog));
         if self.progress.permanent_failure.is_some() && job.phase.is_cancellable() {
             return;
         }
-        let response = SideResponse::combine(replies.into_iter().map(|GroupReply { group, result, .. }| {
-            let describe = |error: CallError| {
-                if job.is_reshard() {
-                    format!("group {}: {}", catalog.group_name(group), describe_failure(&error))
-                } else {
-                    describe_failure(&error)
-                }
-            };
-            (group, result.map_err(describe))
-        }));
-        match response {
+
+        match combine_replies(catalog, job, replies) {
             Ok(response) => self.handle_response(job, operation, response, sent_at).await,
             Err(reason) => self.handle_failure(job, operation, reason, millis(sent_at.elapsed())).await,
         }
+    }
+
+    /// Starts to measure the write pause at the earliest lock that the replies to a `Fence` indicate.
+    fn begin_write_pause(&mut self, replies: &[GroupReply], sent_at: Instant, max_pause_ms: u32) {
+        let Some(since) = replies.iter().filter_map(|reply| reply.locked_at(sent_at)).min() else { return };
+
+        let max_duration = since.elapsed() + Duration::from_millis(u64::from(max_pause_ms));
+        self.write_pause.begin(since, max_duration);
     }
 
     /// Returns the command for each group of one side, or `None` if the catalog lacks the move.
@@ -328,6 +408,7 @@ impl MoveDriver {
                 markers: self.progress.markers.clone(),
             })
         };
+
         catalog.move_groups(job, side).into_iter().map(command).collect()
     }
 
@@ -343,6 +424,7 @@ impl MoveDriver {
             self.write_pause.end(Instant::now());
         }
         self.progress.record_response(operation, response, millis(sent_at.elapsed()));
+
         if !done {
             let delay = if job.phase == MovePhase::Fencing { FAST_RETRY_DELAY } else { RETRY_DELAY };
             // The delay counts from the request, so an agent that has waited or copied for that long
@@ -356,6 +438,7 @@ impl MoveDriver {
             tracing::info!(id = %self.id, phase = %job.phase, ?operation, reason, "move step failed; will retry");
             self.last_logged_failure = Some(reason.clone());
         }
+
         self.progress.record_failure(operation, reason, elapsed_ms);
         if job.phase != MovePhase::Fencing {
             sleep(self.retry_delay).await;
@@ -367,6 +450,7 @@ impl MoveDriver {
         // Store the longest write pause with every transition, because a new leader cannot measure
         // it. At the switch, the figure excludes the time that this proposal takes to commit.
         phase_result.write_pause_ms = job.write_pause_ms.max(self.write_pause.longest_ms(Instant::now()));
+
         failpoint::pause_at(|| format!("record-{to}")).await;
         let command = CatalogCommand::AdvanceMove { id: self.id, decided_at: job.changed_at, to, phase_result };
         self.propose(command).await;

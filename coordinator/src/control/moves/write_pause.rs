@@ -39,7 +39,8 @@ impl WritePauseTracker {
     }
 
     fn longest(&self, now: Instant) -> Option<Duration> {
-        self.longest.max(self.current.map(|(since, max_duration)| now.duration_since(since).min(max_duration)))
+        let current = self.current.map(|(since, max_duration)| now.duration_since(since).min(max_duration));
+        self.longest.max(current)
     }
 }
 
