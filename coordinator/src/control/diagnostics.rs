@@ -9,7 +9,7 @@ use crate::cache::shared::SharedCache;
 use crate::config::Credentials;
 use crate::raft::CatalogNode;
 use crate::recall::RecallMonitor;
-use atoll_core::catalog::{Catalog, Group};
+use atoll_core::catalog::{Catalog, Group, Worker};
 use atoll_core::diagnostics::reachability::{UnreachableCause, find_partitions, unreachable_cause};
 use atoll_core::diagnostics::{
     ArchiveHealth, ClusterHealth, CoordinatorPartition, GroupHealth, HotNamespace, MemberHealth, MoveHealth,
@@ -86,9 +86,11 @@ impl Diagnostics {
     ) -> Self {
         let tracked = Arc::default();
         let requests = Arc::default();
+
         let tracking =
             track_problems(node.watch_routing(), status_cache.clone(), Arc::clone(&tracked), Arc::clone(&requests));
         let _tracking_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(tracking)));
+
         Self { node, status_cache, recall, credentials, shared_cache, data_dir, tracked, requests, _tracking_task }
     }
 
@@ -105,11 +107,13 @@ impl Diagnostics {
     pub async fn findings(&self, unreachable_servers: Vec<(String, String)>) -> Vec<Finding> {
         let mut fresh_issues = self.fetch_issues().await;
         let mut health = ClusterHealth { unreachable_servers, ..self.cluster_health() };
+
         for worker in &mut health.workers {
             if let Some(issues) = fresh_issues.remove(&worker.name) {
                 worker.issues = issues;
             }
         }
+
         diagnose(&health)
     }
 
@@ -118,10 +122,13 @@ impl Diagnostics {
         let routing = self.node.routing_table();
         let client = AgentClient::new(self.node.client().clone());
         let deadline = Instant::now() + AGENT_CHECK_TIMEOUT;
+
         let workers = routing.catalog.workers.iter().filter(|(id, _)| self.status_cache.is_up(**id));
         let requests = workers.map(async |(_, worker)| {
-            Some((worker.name.to_string(), client.issues(&worker.agent_url, deadline).await.ok()?))
+            let issues = client.issues(&worker.agent_url, deadline).await.ok()?;
+            Some((worker.name.to_string(), issues))
         });
+
         join_all(requests).await.into_iter().flatten().collect()
     }
 
@@ -132,6 +139,7 @@ impl Diagnostics {
         if self.status_cache.reachability().unreachable.is_empty() {
             return BTreeSet::new();
         }
+
         self.partitions().remove(&self.node.id()).unwrap_or_default()
     }
 
@@ -155,6 +163,7 @@ impl Diagnostics {
         let cluster = self.node.cluster_info();
         let catalog = &routing.catalog;
         let down = cluster.coordinators.iter().filter(|coordinator| !coordinator.up);
+
         let partitions = self.partitions();
         let partitioned = partitions.get(&self.node.id()).cloned().unwrap_or_default();
         let partitions = partitions.into_iter().map(|(id, workers)| CoordinatorPartition {
@@ -164,51 +173,20 @@ impl Diagnostics {
             workers: workers.iter().filter_map(|id| Some(catalog.workers.get(id)?.name.to_string())).collect(),
             includes_primary: catalog.groups.values().any(|group| workers.contains(&group.primary)),
         });
-        let workers = catalog.workers.iter().map(|(id, worker)| {
-            let status = self.status_cache.status(*id);
-            let server_info =
-                status.as_ref().and_then(|status| status.server_info.as_ref()).unwrap_or(&worker.server_info);
-            let group = &catalog.groups[&worker.group];
-            let is_standby = group.primary != *id;
-            // The agent may report a shard as unplaced because it has not yet received the shard's
-            // new placement.
-            let is_placed = |schema: &str| {
-                catalog.is_restoring()
-                    || routing.shards().iter().any(|route| route.group == worker.group && *route.schema == *schema)
-            };
-            let primary_status = || status.iter().filter(|_| !is_standby);
-            let unplaced = primary_status().flat_map(|status| &status.unplaced_schemas);
-            WorkerHealth {
-                unplaced_schemas: unplaced.filter(|schema| !is_placed(schema)).cloned().collect(),
-                emptied_schemas: primary_status().flat_map(|status| status.emptied_schemas.clone()).collect(),
-                blocked_collections: primary_status()
-                    .flat_map(|status| status.partial_apply.iter().flat_map(|ack| ack.blocked.clone()))
-                    .collect(),
-                name: worker.name.to_string(),
-                group: group.name.to_string(),
-                is_standby,
-                up: self.status_cache.is_up(*id),
-                pgvector: server_info.pgvector.clone(),
-                config_problem: status.as_ref().and_then(|status| {
-                    if is_standby { status.standby_problem.clone() } else { status.apply_error.clone() }
-                }),
-                issues: status.as_ref().map(|status| status.issues.clone()).unwrap_or_default(),
-                // A standby's values date from the time when it was a primary.
-                move_capabilities: status.as_ref().and_then(|status| status.move_capabilities).filter(|_| !is_standby),
-                disk: status.as_ref().and_then(|status| status.disk),
-                indexes: WorkerIndexes {
-                    missing_vectorchord: catalog.collections_missing_vectorchord(worker),
-                    ..status.as_deref().map(worker_indexes).unwrap_or_default()
-                },
-                statistics_age_seconds: status.and_then(|status| status.stats_age_seconds).filter(|_| !is_standby),
-            }
-        });
+
+        let workers = catalog.workers.iter().map(|(id, worker)| self.worker_health(&routing, *id, worker));
+        let replicated_groups =
+            catalog.groups.values().filter_map(|group| self.group_health(catalog, group, &partitioned));
+        let unconverged =
+            catalog.unconverged_collections().map(|(_, collection)| (collection.name.to_string(), collection.state));
+
         let TrackedProblems { stale_since, stalls, no_backup_since, hot_namespace } =
             self.tracked.lock().expect(NOT_POISONED).clone();
         let stale_copies = stale_since.into_iter().filter_map(|((collection, group), since)| {
             let collection = catalog.collections.get(&collection)?.name.to_string();
             Some(StaleCopy { collection, group: catalog.group_name(group), seconds: since.elapsed().as_secs() })
         });
+
         let open_moves = catalog.moves.iter().filter(|(_, job)| job.is_open());
         let moves = open_moves.map(|(id, job)| MoveHealth {
             id: id.0,
@@ -217,15 +195,18 @@ impl Diagnostics {
             stall: stalls.get(*id),
             is_terminal: job.phase.is_terminal(),
         });
+
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let expiry_times = self.credentials.expiry_times().into_iter();
         let certificates =
             expiry_times.filter_map(|(setting, expires_at)| Some((setting, expires_at?.saturating_sub(now).as_secs())));
+
         let row_count =
             |route: &ShardRoute| Some((route.shard.0, self.status_cache.shard_size(catalog, route.shard)?.rows));
         let shared_shards =
             routing.shards().iter().filter(|route| catalog.shard_range(route.shard).namespace().is_none());
         let placed_shards = routing.shards().len() as u32;
+
         ClusterHealth {
             has_leader: cluster.leader.is_some(),
             catalog_status: self.node.comparison().status(),
@@ -243,15 +224,8 @@ impl Diagnostics {
             workers: workers.collect(),
             // Finding these requires connection attempts, so `findings` fills them in.
             unreachable_servers: Vec::new(),
-            replicated_groups: catalog
-                .groups
-                .values()
-                .filter_map(|group| self.group_health(catalog, group, &partitioned))
-                .collect(),
-            unconverged_collections: catalog
-                .unconverged_collections()
-                .map(|(_, collection)| (collection.name.to_string(), collection.state))
-                .collect(),
+            replicated_groups: replicated_groups.collect(),
+            unconverged_collections: unconverged.collect(),
             recall_shortfalls: self.recall.shortfalls(&routing),
             stale_copies: stale_copies.collect(),
             moves: moves.collect(),
@@ -272,23 +246,70 @@ impl Diagnostics {
         Some(DiskSpace { bytes: bytes(disk.f_blocks), free_bytes: bytes(disk.f_bavail) })
     }
 
+    fn worker_health(&self, routing: &RoutingTable, id: WorkerId, worker: &Worker) -> WorkerHealth {
+        let catalog = &routing.catalog;
+        let group = &catalog.groups[&worker.group];
+        let is_standby = group.primary != id;
+
+        let cached = self.status_cache.status(id);
+        let status = cached.as_deref();
+        // A standby's values date from the time when it was a primary.
+        let primary_status = status.filter(|_| !is_standby);
+
+        // The agent may report a shard as unplaced because it has not yet received the shard's
+        // new placement.
+        let is_placed = |schema: &str| {
+            catalog.is_restoring()
+                || routing.shards().iter().any(|route| route.group == worker.group && *route.schema == *schema)
+        };
+        let unplaced = primary_status.into_iter().flat_map(|status| &status.unplaced_schemas);
+        let emptied = primary_status.into_iter().flat_map(|status| status.emptied_schemas.clone());
+        let partial_applies = primary_status.into_iter().flat_map(|status| status.partial_apply.iter());
+
+        let server_info = status.and_then(|status| status.server_info.as_ref()).unwrap_or(&worker.server_info);
+        let config_problem = status
+            .and_then(|status| if is_standby { status.standby_problem.clone() } else { status.apply_error.clone() });
+        let indexes = WorkerIndexes {
+            missing_vectorchord: catalog.collections_missing_vectorchord(worker),
+            ..status.map(worker_indexes).unwrap_or_default()
+        };
+
+        WorkerHealth {
+            name: worker.name.to_string(),
+            group: group.name.to_string(),
+            is_standby,
+            up: self.status_cache.is_up(id),
+            pgvector: server_info.pgvector.clone(),
+            config_problem,
+            unplaced_schemas: unplaced.filter(|schema| !is_placed(schema)).cloned().collect(),
+            emptied_schemas: emptied.collect(),
+            blocked_collections: partial_applies.flat_map(|ack| ack.blocked.clone()).collect(),
+            issues: status.map(|status| status.issues.clone()).unwrap_or_default(),
+            move_capabilities: primary_status.and_then(|status| status.move_capabilities),
+            disk: status.and_then(|status| status.disk),
+            indexes,
+            statistics_age_seconds: primary_status.and_then(|status| status.stats_age_seconds),
+        }
+    }
+
     fn archive_health(&self, catalog: &Catalog, no_backup_since: &BTreeMap<GroupId, Instant>) -> Vec<ArchiveHealth> {
         let with_data = catalog.groups_with_data();
+
         let health = catalog.groups.iter().map(|(id, group)| {
             let members = || group.members.iter().filter_map(|member| catalog.workers.get(member));
+            let unarchived = members().filter(|worker| !worker.archives);
             let status = self.status_cache.status(group.primary).filter(|_| self.status_cache.is_up(group.primary));
+
             ArchiveHealth {
                 group: group.name.to_string(),
                 has_data: with_data.contains(id),
                 archives: members().any(|worker| worker.archives),
-                unarchived_workers: members()
-                    .filter(|worker| !worker.archives)
-                    .map(|worker| worker.name.to_string())
-                    .collect(),
+                unarchived_workers: unarchived.map(|worker| worker.name.to_string()).collect(),
                 status: status.and_then(|status| status.archive.clone()),
                 seconds_without_backup: no_backup_since.get(id).map_or(0, |since| since.elapsed().as_secs()),
             }
         });
+
         health.collect()
     }
 
@@ -300,8 +321,11 @@ impl Diagnostics {
             if size.bytes <= limit || catalog.active_move(shard).is_some() {
                 return None;
             }
-            suggest_for_size(shard, size, largest_tenant(&self.status_cache, catalog, shard).as_ref(), limit)
+
+            let tenant = largest_tenant(&self.status_cache, catalog, shard);
+            suggest_for_size(shard, size, tenant.as_ref(), limit)
         };
+
         catalog.placements.keys().copied().filter_map(remedy).collect()
     }
 
@@ -310,18 +334,23 @@ impl Diagnostics {
     fn group_health(&self, catalog: &Catalog, group: &Group, partitioned: &BTreeSet<WorkerId>) -> Option<GroupHealth> {
         let state = group.replication.as_ref()?;
         let primary = state.primary.worker;
+
         let streaming =
             self.status_cache.member_statuses([&primary]).remove(&primary).map(|status| status.report.streaming);
         let streaming: BTreeSet<WorkerId> = streaming.into_iter().flatten().map(|replica| replica.worker).collect();
+
         let member_health = |id: &WorkerId| {
             let in_sync = group.in_sync.contains(id);
             let up = if in_sync { self.status_cache.is_up_in_sync(state, *id) } else { self.status_cache.is_up(*id) };
             let up = up || partitioned.contains(id);
+
             let member = self.status_cache.status(*id).and_then(|status| status.member.clone());
             let restored = member.is_some_and(|member| member.report.restored);
             let is_streaming = *id == primary || streaming.contains(id);
+
             MemberHealth { name: catalog.workers[id].name.to_string(), in_sync, up, is_streaming, restored }
         };
+
         let id = catalog.primary(group).group;
         Some(GroupHealth {
             name: group.name.to_string(),
@@ -353,20 +382,21 @@ async fn track_problems(
 ) {
     let mut window_start = Instant::now();
     let mut ticker = interval(TRACKING_INTERVAL);
+
     loop {
         ticker.tick().await;
+
         let routing = routing_watch.borrow().clone();
         let stale = routing.catalog.stale_copies();
         let moves = observe_moves(&routing.catalog, &status_cache);
         let now = Instant::now();
+
         let mut tracked = tracked.lock().expect(NOT_POISONED);
-        let stale_since = stale.into_iter().map(|copy| (copy, tracked.stale_since.get(&copy).copied().unwrap_or(now)));
-        tracked.stale_since = stale_since.collect();
-        let no_backup_since = groups_without_backup(&routing.catalog, &status_cache)
-            .into_iter()
-            .map(|group| (group, tracked.no_backup_since.get(&group).copied().unwrap_or(now)));
-        tracked.no_backup_since = no_backup_since.collect();
+        tracked.stale_since = observed_since(stale, &tracked.stale_since, now);
+        let without_backup = groups_without_backup(&routing.catalog, &status_cache);
+        tracked.no_backup_since = observed_since(without_backup, &tracked.no_backup_since, now);
         tracked.stalls = tracked.stalls.advance(TRACKING_INTERVAL.as_secs(), moves);
+
         if now - window_start >= REQUEST_WINDOW {
             let counter = std::mem::take(&mut *requests.lock().expect(NOT_POISONED));
             let dedicated_shards = |namespace: &Namespace| routing.catalog.dedicated_shards(namespace).len();
@@ -374,6 +404,15 @@ async fn track_problems(
             window_start = now;
         }
     }
+}
+
+/// Returns the time at which each of the `current` items was first observed, which is `now` for a new one.
+fn observed_since<K: Ord + Copy>(
+    current: impl IntoIterator<Item = K>,
+    previous: &BTreeMap<K, Instant>,
+    now: Instant,
+) -> BTreeMap<K, Instant> {
+    current.into_iter().map(|item| (item, previous.get(&item).copied().unwrap_or(now))).collect()
 }
 
 /// Returns the groups whose primary reports an archive without a base backup.
@@ -396,5 +435,6 @@ fn observe_moves(catalog: &Catalog, status_cache: &AgentStatusCache) -> Vec<Move
         });
         MoveObservation { id: *id, phase: job.phase, changed_at: job.changed_at, source, target }
     });
+
     observations.collect()
 }

@@ -50,12 +50,15 @@ impl ClusterArchive {
     pub async fn overview(&self, deadline: Instant) -> ArchiveOverview {
         let catalog = self.node.routing_table().catalog.clone();
         let primaries = archiving_primaries(&catalog);
+
         let mut calls = Vec::new();
         for primary in &primaries {
             calls.push(self.status(primary, deadline));
         }
         let statuses = join_all(calls).await;
-        archive_overview(&catalog, &primaries.iter().map(|primary| primary.group).zip(statuses).collect())
+
+        let by_group = primaries.iter().map(|primary| primary.group).zip(statuses).collect();
+        archive_overview(&catalog, &by_group)
     }
 
     /// Starts a base backup in every archiving group that is not running one.
@@ -68,6 +71,7 @@ impl ClusterArchive {
         if primaries.is_empty() {
             return Err(not_archiving("no group archives its WAL"));
         }
+
         let result = self.send_to_all(&primaries, ArchiveCommand::StartBackup { full }, deadline).await;
         result.map(drop).map_err(|reason| unavailable(format!("failed to start a base backup: {reason}")))
     }
@@ -82,17 +86,20 @@ impl ClusterArchive {
     /// does not complete a step by the deadline.
     pub async fn create_restore_point(&self, name: &str, deadline: Instant) -> Result<RestorePointId, Box<Problem>> {
         RestorePointId::new(0, name).map_err(|error| Box::new(Problem::invalid("/name", error.to_string())))?;
+
         let failed = |reason: String| unavailable(format!("failed to create restore point {name}: {reason}"));
         self.node.catch_up(deadline).await.map_err(|error| failed(error.to_string()))?;
         let catalog = self.node.routing_table().catalog.clone();
         if catalog.placements.is_empty() {
             return Err(failed("the shards are not placed yet".to_owned()));
         }
+
         let primaries = archiving_primaries(&catalog);
         let archives = |group: &GroupId| primaries.iter().any(|primary| primary.group == *group);
         if let Some(group) = catalog.groups_with_data().into_iter().find(|group| !archives(group)) {
             return Err(not_archiving(&format!("group {} does not archive its WAL", catalog.group_name(group))));
         }
+
         let point = self.create_and_archive(&primaries, name, deadline).await.map_err(failed)?;
         tracing::info!(%point, "restore point created");
         Ok(point)
@@ -109,6 +116,7 @@ impl ClusterArchive {
             backups.push(self.wait_for_base_backup(primary, deadline));
         }
         try_join_all(backups).await?;
+
         let mut attempts = 0;
         let (point, lsns) = loop {
             attempts += 1;
@@ -119,42 +127,39 @@ impl ClusterArchive {
             }
             sleep(POINT_RETRY_DELAY).await;
         };
+
         let mut waits = Vec::new();
         for (primary, lsn) in primaries.iter().zip(lsns) {
             waits.push(self.wait_until_archived(primary, &point, lsn, deadline));
         }
         try_join_all(waits).await?;
+
         Ok(point)
     }
 
     /// Waits until the group has a base backup that precedes any point created from now on, and is not
     /// taking another. pgBackRest cannot record a point during a backup.
     async fn wait_for_base_backup(&self, primary: &ArchivingPrimary, deadline: Instant) -> Result<(), String> {
-        let group = &primary.group_name;
         let mut status = self.status(primary, deadline).await?;
         if status.backups.is_empty() && !status.backup_running {
             self.send(primary, ArchiveCommand::StartBackup { full: true }, deadline).await?;
             status.backup_running = true;
         }
+
         loop {
             let oldest = status.backups.iter().find(|backup| !backup.precedes_gap);
             if let Some(backup) = oldest.filter(|_| !status.backup_running) {
-                let ahead_ms =
-                    u64::try_from(backup.follows_at_unix_ms() - Timestamp::now().as_millisecond()).unwrap_or(0);
-                sleep(Duration::from_millis(ahead_ms).min(CLOCK_WAIT_TIMEOUT)).await;
+                let ahead_ms = backup.follows_at_unix_ms() - Timestamp::now().as_millisecond();
+                let ahead = Duration::from_millis(u64::try_from(ahead_ms).unwrap_or(0));
+                sleep(ahead.min(CLOCK_WAIT_TIMEOUT)).await;
                 return Ok(());
             }
+
             let has_failed = status.backup_error.is_some() && !status.backup_running;
             if has_failed || Instant::now() + 2 * POLL_INTERVAL >= deadline {
-                if !status.backups.is_empty() {
-                    return Err(format!(
-                        "group {group} is taking a base backup: retry once `atoll backup status` shows its end"
-                    ));
-                }
-                let cause = status.backup_error.or(status.archive_error);
-                let cause = cause.unwrap_or_else(|| "wait for it with `atoll backup base`".to_owned());
-                return Err(format!("group {group} has no base backup yet: {cause}"));
+                return Err(describe_missing_backup(&primary.group_name, status));
             }
+
             sleep(POLL_INTERVAL).await;
             status = self.status(primary, deadline).await?;
         }
@@ -169,6 +174,7 @@ impl ClusterArchive {
     ) -> Result<(RestorePointId, Vec<Lsn>), String> {
         let groups: Vec<GroupId> = primaries.iter().map(|primary| primary.group).collect();
         store_catalog(&self.agents, &self.node.routing_table(), &groups, deadline).await?;
+
         let point = RestorePointId::new(Timestamp::now().as_millisecond(), name).map_err(|error| error.to_string())?;
         let result = self.block_and_create(primaries, &point).await;
         if result.is_err() {
@@ -176,6 +182,7 @@ impl ClusterArchive {
             let unblock = ArchiveCommand::UnblockWrites { point: point.clone() };
             let _ = self.send_to_all(primaries, unblock, Instant::now() + BLOCK_COMMAND_TIMEOUT).await;
         }
+
         Ok((point, result?))
     }
 
@@ -191,15 +198,19 @@ impl ClusterArchive {
                 return Err(format!("group {} cannot block its writes: {reason}", primary.group_name));
             }
         }
+
         let create = ArchiveCommand::CreatePoint { point: point.clone() };
         let responses = self.send_to_all(primaries, create, Instant::now() + BLOCK_COMMAND_TIMEOUT).await?;
-        let lsns = primaries.iter().zip(responses).map(|(primary, response)| match response {
-            ArchiveResponse::PointCreated { lsn } => Ok(lsn),
-            ArchiveResponse::Done | ArchiveResponse::Pending { .. } => {
-                Err(format!("group {} did not create the point", primary.group_name))
-            }
-        });
-        lsns.collect()
+
+        let mut lsns = Vec::new();
+        for (primary, response) in primaries.iter().zip(responses) {
+            let ArchiveResponse::PointCreated { lsn } = response else {
+                return Err(format!("group {} did not create the point", primary.group_name));
+            };
+            lsns.push(lsn);
+        }
+
+        Ok(lsns)
     }
 
     async fn wait_until_archived(
@@ -211,17 +222,17 @@ impl ClusterArchive {
     ) -> Result<(), String> {
         let mut last_reason = None;
         loop {
-            match self.send(primary, ArchiveCommand::WaitForArchive { point: point.clone(), lsn }, deadline).await {
+            let command = ArchiveCommand::WaitForArchive { point: point.clone(), lsn };
+            match self.send(primary, command, deadline).await {
                 Ok(ArchiveResponse::Done | ArchiveResponse::PointCreated { .. }) => return Ok(()),
                 Ok(ArchiveResponse::Pending { reason }) => last_reason = Some(reason),
                 // At the deadline, the archiver's last error says more than the timeout.
                 Err(error) => {
-                    let reason = last_reason.filter(|_| Instant::now() >= deadline);
-                    return Err(reason.map_or(error, |reason| {
-                        format!("group {} has not archived the point: {reason}", primary.group_name)
-                    }));
+                    let Some(reason) = last_reason.filter(|_| Instant::now() >= deadline) else { return Err(error) };
+                    return Err(format!("group {} has not archived the point: {reason}", primary.group_name));
                 }
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -237,6 +248,7 @@ impl ClusterArchive {
         for primary in primaries {
             calls.push(self.send(primary, command.clone(), deadline));
         }
+
         join_all(calls).await.into_iter().collect()
     }
 
@@ -264,6 +276,17 @@ fn archiving_primaries(catalog: &Catalog) -> Vec<ArchivingPrimary> {
         agent_url: catalog.primary(group).agent_url.clone(),
     });
     primaries.collect()
+}
+
+/// Returns the error of a wait for a group's base backup that failed or timed out.
+fn describe_missing_backup(group: &str, status: ArchiveStatus) -> String {
+    if !status.backups.is_empty() {
+        return format!("group {group} is taking a base backup: retry once `atoll backup status` shows its end");
+    }
+
+    let cause = status.backup_error.or(status.archive_error);
+    let cause = cause.unwrap_or_else(|| "wait for it with `atoll backup base`".to_owned());
+    format!("group {group} has no base backup yet: {cause}")
 }
 
 fn not_archiving(reason: &str) -> Box<Problem> {

@@ -29,10 +29,12 @@ pub(super) async fn store_catalog(
         let Some(group) = routing.catalog.groups.get(id) else { continue };
         let primary = routing.catalog.primary(group);
         let Some(desired) = routing.desired_state(group.primary).filter(|_| primary.archives) else { continue };
+
         calls.push(async move {
             let result = agents.put_desired_state(&primary.agent_url, &desired, deadline).await;
             result.map_err(|error| format!("group {} did not store the catalog: {}", group.name, error_chain(&error)))
         });
     }
-    join_all(calls).await.into_iter().find_map(Result::err).map_or(Ok(()), Err)
+
+    join_all(calls).await.into_iter().try_for_each(|result| result.map(drop))
 }

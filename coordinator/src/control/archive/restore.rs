@@ -90,11 +90,14 @@ impl RestoreDriver {
         if !cluster.bootstrap && is_explicit {
             return Err(RestoreStartError::NotBootstrapping);
         }
+
         if !cluster.bootstrap && target.take().is_some() {
             tracing::info!("cluster.restore_to is ignored, because this coordinator does not bootstrap the cluster");
         }
+
         let target = target.map(|text| RestoreTarget::parse(text)).transpose()?;
         let cluster_prefix = flags.cluster_prefix.clone().or_else(|| cluster.restore_from.clone()).unwrap_or_default();
+
         Ok(Self {
             request: target.map(|target| RestoreRequest { target, cluster_prefix }),
             is_explicit,
@@ -118,17 +121,21 @@ impl RestoreDriver {
     /// if the command line requests a restore that did not create the existing catalog.
     pub async fn run(&self, node: &CatalogNode) -> Result<(), RestoreStartError> {
         let Some(request) = &self.request else { return Ok(()) };
+
         if node.routing_table().catalog.cluster.is_none() {
             // A previous start may have written its decision to the log without applying it.
             node.catch_up(Instant::now() + PROPOSE_TIMEOUT).await?;
         }
+
         let catalog = node.routing_table().catalog.clone();
         if catalog.cluster.is_some() {
             return self.check_existing_cluster(request, &catalog);
         }
+
         request.check_not_future(Timestamp::now().as_microsecond())?;
         tracing::info!(restore_to = %request.target, "restoring the cluster; waiting for agents to list the archive");
         *self.lock() = Some(RestoreAttempt::new(request.clone()));
+
         loop {
             if let Some(plan) = self.decide()? {
                 return self.commit(node, plan).await;
@@ -142,6 +149,7 @@ impl RestoreDriver {
     pub fn handle_report(&self, report: RestoreReport) -> Option<RestoreInstruction> {
         let mut attempt = self.lock();
         let attempt = attempt.as_mut()?;
+
         let now_ms = attempt.now_ms();
         Some(attempt.planner.record(report, now_ms))
     }
@@ -150,11 +158,11 @@ impl RestoreDriver {
     pub fn progress(&self) -> Option<Vec<String>> {
         let attempt = self.lock();
         let progress = &attempt.as_ref()?.progress;
-        Some(if progress.is_empty() {
-            vec!["waiting for an agent to list the archive".to_owned()]
-        } else {
-            progress.iter().map(|(group, progress)| describe_progress(group, progress)).collect()
-        })
+        if progress.is_empty() {
+            return Some(vec!["waiting for an agent to list the archive".to_owned()]);
+        }
+
+        Some(progress.iter().map(|(group, progress)| describe_progress(group, progress)).collect())
     }
 
     fn check_existing_cluster(&self, request: &RestoreRequest, catalog: &Catalog) -> Result<(), RestoreStartError> {
@@ -165,6 +173,7 @@ impl RestoreDriver {
         } else {
             tracing::info!("cluster.restore_to is ignored, because this coordinator already has a cluster");
         }
+
         Ok(())
     }
 
@@ -182,20 +191,24 @@ impl RestoreDriver {
         };
         let groups = plan.groups.clone();
         let version = plan.catalog.version;
+
         let command = CatalogCommand::RestoreCluster { settings, plan };
         let committed = node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await?;
         if let CommandOutcome::Rejected(rejection) = committed.outcome {
             return Err(RestoreStartError::Rejected(Box::new(rejection)));
         }
+
         for group in &groups {
             let last_commit = group.last_commit_unix_micros.map_or_else(|| "none".to_owned(), format_unix_micros);
             tracing::info!(group = %group.name(), worker = %group.worker, last_commit, "group restored");
         }
+
         let catalog = node.routing_table().catalog.clone();
         for restored in groups.iter().filter(|group| catalog.losses.iter().any(|loss| loss.group == group.id())) {
             let group = restored.name();
             tracing::warn!(%group, "the group's archive ended early, so it may lack writes; run `atoll doctor`");
         }
+
         tracing::info!(archived_version = %version, "catalog restored; waiting for the restored groups to register");
         Ok(())
     }
@@ -223,14 +236,17 @@ impl RestoreAttempt {
     fn decide(&mut self) -> Result<Option<Box<RestorePlan>>, RestoreError> {
         let now_ms = self.now_ms();
         let status = self.planner.decide(now_ms);
+
         if let Some(source_cluster) = self.planner.source_cluster().filter(|_| !self.has_logged_source) {
             tracing::info!(source_cluster, "found the cluster in the archive");
             self.has_logged_source = true;
         }
+
         match status? {
             RestoreStatus::Decided(plan) => return Ok(Some(plan)),
             RestoreStatus::InProgress(progress) => self.progress = progress,
         }
+
         self.log_progress();
         Ok(None)
     }
@@ -239,14 +255,16 @@ impl RestoreAttempt {
     /// need that group.
     fn log_progress(&mut self) {
         let is_running = |progress: &GroupProgress| matches!(progress, GroupProgress::Running { .. });
+
         for (group, progress) in &self.progress {
             let is_redundant = self.logged.get(group).is_some_and(|(logged, logged_at)| {
-                logged == progress
-                    || (is_running(logged) && is_running(progress) && logged_at.elapsed() < PROGRESS_LOG_INTERVAL)
+                let is_still_running = is_running(logged) && is_running(progress);
+                logged == progress || (is_still_running && logged_at.elapsed() < PROGRESS_LOG_INTERVAL)
             });
             if is_redundant {
                 continue;
             }
+
             let error = if let GroupProgress::Failed { error } = progress { Some(error.as_str()) } else { None };
             tracing::info!(%group, error, "{}", describe_progress(group, progress));
             self.logged.insert(group.clone(), (progress.clone(), Instant::now()));

@@ -6,7 +6,6 @@
 use crate::agents::AgentStatusCache;
 use crate::raft::CatalogNode;
 use crate::telemetry::Metrics;
-use atoll_core::catalog::Group;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::internal::replication::GroupPhase;
 use atoll_proto::{Generation, GroupId};
@@ -70,17 +69,20 @@ impl DowntimeTracker {
                 self.outage = self.outage.or(Some((self.last_served_at, false)))
             }
         }
+
         if generation == self.generation {
             if is_serving {
                 self.last_served_at = now;
             }
             return None;
         }
+
         // A watch channel can skip updates, so the whole failover may have happened between two
         // observations.
         let (since, planned) = self.outage.take().unwrap_or((self.last_served_at, false));
         self.generation = generation;
         self.last_served_at = now;
+
         Some(FinishedOutage { duration: now.saturating_duration_since(since), planned })
     }
 }
@@ -90,9 +92,11 @@ async fn monitor(node: CatalogNode, status_cache: AgentStatusCache, metrics: Met
     let mut ticker = interval(CHECK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut trackers: BTreeMap<GroupId, DowntimeTracker> = BTreeMap::new();
+
     loop {
         let routing = routing_watch.borrow_and_update().clone();
         record_outages(&routing, &status_cache, &metrics, &mut trackers);
+
         tokio::select! {
             changed = routing_watch.changed() => if changed.is_err() { return },
             _ = ticker.tick() => {}
@@ -108,18 +112,18 @@ fn record_outages(
 ) {
     let now = Instant::now();
     trackers.retain(|id, _| routing.catalog.groups.contains_key(id));
-    let replicated = |(id, group): (&GroupId, &'_ Group)| {
-        Some((*id, group.name.clone(), group.generation, group.replication.clone()?))
-    };
-    for (id, name, generation, state) in routing.catalog.groups.iter().filter_map(replicated) {
-        let tracker = trackers.entry(id).or_insert_with(|| DowntimeTracker::new(generation, now));
-        if let Some(FinishedOutage { duration, planned }) =
-            tracker.observe(generation, state.phase, status_cache.has_primary(&state), now)
-        {
-            let kind = if planned { "planned" } else { "lost" };
-            metrics.failovers.with_label_values(&[name.as_str(), kind]).inc();
-            metrics.without_primary_seconds.with_label_values(&[name.as_str(), kind]).observe(duration.as_secs_f64());
-        }
+
+    for (id, group) in &routing.catalog.groups {
+        let Some(state) = &group.replication else { continue };
+
+        let tracker = trackers.entry(*id).or_insert_with(|| DowntimeTracker::new(group.generation, now));
+        let is_serving = status_cache.has_primary(state);
+        let Some(outage) = tracker.observe(group.generation, state.phase, is_serving, now) else { continue };
+
+        let kind = if outage.planned { "planned" } else { "lost" };
+        let labels = [group.name.as_str(), kind];
+        metrics.failovers.with_label_values(&labels).inc();
+        metrics.without_primary_seconds.with_label_values(&labels).observe(outage.duration.as_secs_f64());
     }
 }
 

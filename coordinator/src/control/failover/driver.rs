@@ -97,16 +97,18 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, n
         next_proposal_at: now,
         proposal_failures: FailureStreak::default(),
     };
+
     loop {
         let catalog = routing_watch.borrow_and_update().catalog.clone();
-        let Some((group, state)) = catalog.groups.get(&id).and_then(|group| Some((group, group.replication.as_ref()?)))
-        else {
-            return;
-        };
+        let Some(group) = catalog.groups.get(&id) else { return };
+        let Some(state) = &group.replication else { return };
+
         driver.observe(group, state);
         let next_update_at = driver.send_updates(&catalog, state);
         let next_probe_at = driver.probe_primary(&catalog, state);
         driver.propose_next(&catalog, state);
+
+        let wake_at = next_probe_at.unwrap_or(next_update_at).min(next_update_at);
         tokio::select! {
             changed = routing_watch.changed() => if changed.is_err() { return },
             Some(outcome) = driver.calls.join_next() => match outcome {
@@ -120,21 +122,24 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, n
                     return;
                 }
             },
-            () = sleep_until(next_probe_at.unwrap_or(next_update_at).min(next_update_at)) => {}
+            () = sleep_until(wake_at) => {}
         }
     }
 }
 
 impl GroupDriver {
     fn observe(&mut self, group: &Group, state: &ReplicationState) {
-        if self.observer.observe(state, Instant::now()) {
-            let ReplicationState { phase, generation, primary, .. } = state;
-            let phase = phase.name();
-            let primary = primary.worker;
-            tracing::info!(
-                group = %group.name, phase, %generation, %primary, in_sync = ?group.in_sync, "group replication state"
-            );
+        let is_new = self.observer.observe(state, Instant::now());
+        if !is_new {
+            return;
         }
+
+        let ReplicationState { phase, generation, primary, .. } = state;
+        let phase = phase.name();
+        let primary = primary.worker;
+        tracing::info!(
+            group = %group.name, phase, %generation, %primary, in_sync = ?group.in_sync, "group replication state"
+        );
     }
 
     /// Sends the state to all members if an update is due. Returns the time of the next update.
@@ -148,12 +153,16 @@ impl GroupDriver {
         {
             return sent_at + period;
         }
+
         self.last_update = Some((state.changed_at, now));
-        for (id, worker) in state.workers.iter().filter_map(|id| Some((*id, catalog.workers.get(id)?))) {
+        for &id in &state.workers {
+            let Some(worker) = catalog.workers.get(&id) else { continue };
+
             let update = build_update(&self.node, catalog, state, id);
             if self.observer.is_unresponsive(id) {
                 self.send_via_relays(catalog, &update, now);
             }
+
             let agents = self.agents.clone();
             let agent_url = worker.agent_url.clone();
             let deadline = now + update.timing.scale(UPDATE_TIMEOUT);
@@ -162,6 +171,7 @@ impl GroupDriver {
                 CallOutcome::Reported(id, now, response)
             });
         }
+
         now + period
     }
 
@@ -183,16 +193,21 @@ impl GroupDriver {
         if state.phase != GroupPhase::Steady || self.probing || !self.observer.should_probe(state, now) {
             return None;
         }
+
         if now >= self.next_probe_at {
             self.probing = true;
             self.next_probe_at = now + PROBE_INTERVAL;
+
             let replica = state.primary;
             let address = worker.postgres.clone();
             let dns = self.node.client().dns_cache().clone();
             let timeout = self.node.timing().scale(PROBE_TIMEOUT);
-            self.calls
-                .spawn(async move { CallOutcome::Probed(replica, now, probe_server(&dns, &address, timeout).await) });
+            self.calls.spawn(async move {
+                let result = probe_server(&dns, &address, timeout).await;
+                CallOutcome::Probed(replica, now, result)
+            });
         }
+
         Some(self.next_probe_at)
     }
 
@@ -211,8 +226,10 @@ impl GroupDriver {
         self.proposing = true;
         let command = CatalogCommand::ChangeGroup { id: self.id, decided_at: state.changed_at, change: change.clone() };
         let node = self.node.clone();
-        self.calls
-            .spawn(async move { CallOutcome::Proposed(change, node.propose(command, now + PROPOSE_TIMEOUT).await) });
+        self.calls.spawn(async move {
+            let result = node.propose(command, now + PROPOSE_TIMEOUT).await;
+            CallOutcome::Proposed(change, result)
+        });
     }
 
     fn handle_outcome(&mut self, group: &Group, outcome: CallOutcome) {
@@ -235,7 +252,10 @@ impl GroupDriver {
             }
             CallOutcome::Relayed(route @ (_, worker), sent_at, report) => {
                 self.relaying.remove(&route);
-                if report.is_some_and(|report| self.observer.record_relayed_report(worker, report, sent_at)) {
+
+                let needs_relay =
+                    report.is_some_and(|report| self.observer.record_relayed_report(worker, report, sent_at));
+                if needs_relay {
                     tracing::info!(
                         group = %group.name, %worker, "group member is reachable only through another coordinator"
                     );
@@ -245,37 +265,41 @@ impl GroupDriver {
                 self.probing = false;
                 self.observer.record_probe(replica, result, sent_at);
             }
-            CallOutcome::Proposed(change, result) => {
-                self.proposing = false;
-                if result.is_ok() {
-                    self.proposal_failures.reset();
+            CallOutcome::Proposed(change, result) => self.handle_proposal(group, &change, result),
+        }
+    }
+
+    fn handle_proposal(
+        &mut self,
+        group: &Group,
+        change: &ReplicationChange,
+        result: Result<CommittedCommand, ProposeError>,
+    ) {
+        self.proposing = false;
+        if result.is_ok() {
+            self.proposal_failures.reset();
+        }
+
+        match result {
+            Ok(CommittedCommand { outcome: CommandOutcome::Done, .. }) => {
+                if !matches!(change, ReplicationChange::RecordNonces { .. }) {
+                    tracing::info!(group = %group.name, ?change, "changed the group's replication state");
                 }
-                match result {
-                    Ok(CommittedCommand { outcome: CommandOutcome::Done, .. })
-                        if matches!(change, ReplicationChange::RecordNonces { .. }) =>
-                    {
-                        return;
-                    }
-                    Ok(CommittedCommand { outcome: CommandOutcome::Done, .. }) => {
-                        tracing::info!(group = %group.name, ?change, "changed the group's replication state");
-                        return;
-                    }
-                    // The state changed concurrently. The next iteration uses the new state.
-                    Ok(_) => {
-                        tracing::debug!(group = %group.name, ?change, "discarded an outdated replication state change")
-                    }
-                    Err(error) => {
-                        log_failure!(
-                            self.proposal_failures,
-                            error.to_string(),
-                            group = %group.name,
-                            ?change,
-                            "failed to commit a replication state change; will retry"
-                        );
-                    }
-                }
-                self.next_proposal_at = Instant::now() + PROPOSE_RETRY_DELAY;
+                return;
+            }
+            // The state changed concurrently. The next iteration uses the new state.
+            Ok(_) => tracing::debug!(group = %group.name, ?change, "discarded an outdated replication state change"),
+            Err(error) => {
+                log_failure!(
+                    self.proposal_failures,
+                    error.to_string(),
+                    group = %group.name,
+                    ?change,
+                    "failed to commit a replication state change; will retry"
+                );
             }
         }
+
+        self.next_proposal_at = Instant::now() + PROPOSE_RETRY_DELAY;
     }
 }

@@ -19,6 +19,7 @@ pub use relay::{RELAY_PATH, is_any_reachable_via_relay, relay_update};
 
 use crate::agents::AgentClient;
 use crate::raft::{CatalogNode, LeaderTasks};
+use atoll_core::catalog::Catalog;
 use std::time::Duration;
 
 /// Runs one task per replicated group while this coordinator is the leader. The members' restore
@@ -26,9 +27,13 @@ use std::time::Duration;
 /// catalog once per `nonce_interval`.
 pub fn start(node: CatalogNode, nonce_interval: Duration) -> LeaderTasks {
     let agents = AgentClient::new(node.client().clone());
-    LeaderTasks::start(
-        node.clone(),
-        |catalog| catalog.groups.iter().filter(|(_, group)| group.replication.is_some()).map(|(id, _)| *id).collect(),
-        move |id| driver::drive(node.clone(), agents.clone(), id, nonce_interval),
-    )
+
+    let replicated_groups = |catalog: &Catalog| {
+        let replicated = catalog.groups.iter().filter(|(_, group)| group.replication.is_some());
+        replicated.map(|(id, _)| *id).collect::<Vec<_>>()
+    };
+
+    LeaderTasks::start(node.clone(), replicated_groups, move |id| {
+        driver::drive(node.clone(), agents.clone(), id, nonce_interval)
+    })
 }

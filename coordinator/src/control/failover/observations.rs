@@ -119,10 +119,12 @@ impl GroupObserver {
     }
 
     fn store_if_newer(&mut self, worker: WorkerId, report: MemberReport, requested_at: Instant) {
-        if self.reports.get(&worker).is_none_or(|previous| previous.requested_at <= requested_at) {
-            let observed_at = requested_at.checked_sub(Duration::from_millis(report.age_ms)).unwrap_or(requested_at);
-            self.reports.insert(worker, TimedReport { report, requested_at, observed_at });
+        if self.reports.get(&worker).is_some_and(|previous| previous.requested_at > requested_at) {
+            return;
         }
+
+        let observed_at = requested_at.checked_sub(Duration::from_millis(report.age_ms)).unwrap_or(requested_at);
+        self.reports.insert(worker, TimedReport { report, requested_at, observed_at });
     }
 
     /// Records that a worker did not respond. Returns true for the first failure in a row.
@@ -144,12 +146,14 @@ impl GroupObserver {
         if self.relayed_only.contains(&state.primary.worker) {
             return false;
         }
+
         let primary = self.reports.get(&state.primary.worker);
-        let (disconnected, standbys) = self.count_standbys(state, now);
         let is_stale = |latest: &TimedReport| {
             now.saturating_duration_since(latest.observed_at) >= self.timing.scale(PROBE_THRESHOLD)
         };
         let is_unobserved = primary.is_none_or(is_stale) || self.unresponsive.contains(&state.primary.worker);
+
+        let (disconnected, standbys) = self.count_standbys(state, now);
         is_unobserved || (standbys > 0 && disconnected == standbys)
     }
 
@@ -157,9 +161,12 @@ impl GroupObserver {
     /// started to report that it is not serving, or a failover is in progress and has not stalled.
     pub(super) fn is_decision_pending(&self, state: &ReplicationState, now: Instant) -> bool {
         let is_recent = |since: Instant, window| now.saturating_duration_since(since) < self.timing.scale(window);
+        if self.down_since.is_some_and(|since| is_recent(since, DOWN_DECISION_WINDOW)) {
+            return true;
+        }
+
         let is_failing_over = state.phase != GroupPhase::Steady;
-        self.down_since.is_some_and(|since| is_recent(since, DOWN_DECISION_WINDOW))
-            || is_failing_over && self.state_version.is_none_or(|(_, since)| is_recent(since, FAILOVER_DECISION_WINDOW))
+        is_failing_over && self.state_version.is_none_or(|(_, since)| is_recent(since, FAILOVER_DECISION_WINDOW))
     }
 
     /// Records the result of a liveness probe. Ignores it if `replica` is no longer the primary.
@@ -167,6 +174,7 @@ impl GroupObserver {
         if self.tracked_primary.is_none_or(|(primary, _)| primary != replica) {
             return;
         }
+
         let since = |matches: bool, since: Option<Instant>| matches.then(|| since.unwrap_or(sent_at));
         self.probe_failing_since = since(result != ProbeResult::Responded, self.probe_failing_since);
         self.probe_refused_since = since(result == ProbeResult::Refused, self.probe_refused_since);
@@ -176,11 +184,34 @@ impl GroupObserver {
     /// Returns true if the state's version is new. Recording restore nonces does not change the
     /// version.
     pub(super) fn observe(&mut self, state: &ReplicationState, now: Instant) -> bool {
-        if millis(now.duration_since(self.last_observed_at)) >= self.timing.leader_pause_threshold_ms() {
+        let pause_ms = millis(now.duration_since(self.last_observed_at));
+        if pause_ms >= self.timing.leader_pause_threshold_ms() {
             self.observing_since = now;
         }
         self.last_observed_at = now;
+
         self.reports.retain(|worker, _| state.workers.contains(worker));
+        self.observe_primary(state, now);
+
+        let reports = self.received_reports(now);
+        let now_ms = millis(now.saturating_duration_since(self.started_at));
+        self.disconnects.observe(state, &reports, now_ms);
+
+        if self.nonces != state.restore_nonces {
+            self.nonces = state.restore_nonces.clone();
+            self.nonces_changed_at = now;
+        }
+
+        let is_new = self.state_version.is_none_or(|(version, _)| version != state.changed_at);
+        if is_new {
+            self.state_version = Some((state.changed_at, now));
+        }
+
+        is_new
+    }
+
+    /// Updates the timers that refer to the current primary, and restarts them for a new one.
+    fn observe_primary(&mut self, state: &ReplicationState, now: Instant) {
         let primary = Some((state.primary, state.generation));
         if self.tracked_primary != primary {
             self.tracked_primary = primary;
@@ -189,6 +220,7 @@ impl GroupObserver {
             self.probe_refused_since = None;
             self.absent_since.clear();
         }
+
         if let Some(latest) = self.reports.get(&state.primary.worker) {
             if is_serving_primary(state, &latest.report) {
                 self.down_since = None;
@@ -197,25 +229,12 @@ impl GroupObserver {
                 self.down_since = self.down_since.or(Some(latest.requested_at))
             }
         }
+
         // A primary that appears healthy is not probed, so earlier probe results are stale.
         if !self.should_probe(state, now) {
             self.probe_failing_since = None;
             self.probe_refused_since = None;
         }
-        self.disconnects.observe(
-            state,
-            &self.received_reports(now),
-            millis(now.saturating_duration_since(self.started_at)),
-        );
-        if self.nonces != state.restore_nonces {
-            self.nonces = state.restore_nonces.clone();
-            self.nonces_changed_at = now;
-        }
-        let is_new = self.state_version.is_none_or(|(version, _)| version != state.changed_at);
-        if is_new {
-            self.state_version = Some((state.changed_at, now));
-        }
-        is_new
     }
 
     /// Returns the input of the failover state machine. `state` must be the one that was last
@@ -225,6 +244,7 @@ impl GroupObserver {
         // An absence is measured only up to the primary's latest report. The time since then counts
         // against the primary instead, in `evidence`.
         let reported_ms = |since: &Instant| reported_at.map_or(0, |at| millis(at.saturating_duration_since(*since)));
+
         GroupObservations {
             reports: self.received_reports(now),
             phase_ms: self.state_version.map_or(0, |(_, since)| millis(now.saturating_duration_since(since))),
@@ -241,6 +261,7 @@ impl GroupObserver {
             let age_ms = millis(now.saturating_duration_since(latest.requested_at));
             (*worker, ReceivedReport { report: latest.report.clone(), age_ms })
         });
+
         reports.collect()
     }
 
@@ -253,10 +274,12 @@ impl GroupObserver {
             None if latest.report.disk_stalled => ReportedStatus::Stalled,
             None => ReportedStatus::Serving,
         });
+
         let unobserved_since =
             primary.map_or(self.observing_since, |latest| latest.observed_at.max(self.observing_since));
         let since = |since: Option<Instant>| since.map_or(0, |since| millis(now.saturating_duration_since(since)));
         let (disconnected_standbys, reporting_standbys) = self.count_standbys(state, now);
+
         PrimaryEvidence {
             reported,
             unobserved_ms: millis(now.saturating_duration_since(unobserved_since)),
@@ -276,17 +299,21 @@ impl GroupObserver {
             latest.report.server == following
                 && now.saturating_duration_since(latest.requested_at) < self.timing.scale(STANDBY_REPORT_TTL)
         };
+
         let standbys: Vec<ReplicaId> =
             self.reports.values().filter(is_reporting).map(|latest| latest.report.replica).collect();
         let is_disconnected =
             |replica: &&ReplicaId| primary.is_some_and(|latest| !latest.report.streaming.contains(replica));
-        (standbys.iter().filter(is_disconnected).count() as u32, standbys.len() as u32)
+        let disconnected = standbys.iter().filter(is_disconnected).count();
+
+        (disconnected as u32, standbys.len() as u32)
     }
 }
 
 fn update_absent_since(absent: &mut BTreeMap<ReplicaId, Instant>, state: &ReplicationState, primary: &TimedReport) {
     let is_absent = |replica: &ReplicaId| *replica != state.primary && !primary.report.streaming.contains(replica);
     absent.retain(|replica, _| state.in_sync.contains(replica) && is_absent(replica));
+
     for replica in state.in_sync.iter().filter(|replica| is_absent(replica)) {
         absent.entry(*replica).or_insert(primary.requested_at);
     }

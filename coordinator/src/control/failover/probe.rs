@@ -36,8 +36,10 @@ pub(super) async fn probe_server(dns: &DnsCache, server: &PostgresAddress, probe
 }
 
 async fn send_ssl_request(dns: &DnsCache, server: &PostgresAddress) -> io::Result<u8> {
-    let addresses = dns.resolve(&server.host).await?.into_iter().map(|address| SocketAddr::new(address, server.port));
-    let mut stream = TcpStream::connect(&*addresses.collect::<Vec<_>>()).await?;
+    let hosts = dns.resolve(&server.host).await?;
+    let addresses: Vec<SocketAddr> = hosts.into_iter().map(|host| SocketAddr::new(host, server.port)).collect();
+
+    let mut stream = TcpStream::connect(addresses.as_slice()).await?;
     stream.write_all(&SSL_REQUEST).await?;
     stream.read_u8().await
 }

@@ -31,10 +31,10 @@ const RELAY_TIMEOUT: Duration = Duration::from_millis(400);
 /// `None` if the member is unknown or the call fails.
 pub async fn relay_update(node: &CatalogNode, update: &StateUpdate) -> Option<MemberReport> {
     let agent_url = node.routing_table().catalog.workers.get(&update.worker)?.agent_url.clone();
-    AgentClient::new(node.client().clone())
-        .send_state_update(&agent_url, update, Instant::now() + update.timing.scale(RELAY_TIMEOUT))
-        .await
-        .ok()
+    let agents = AgentClient::new(node.client().clone());
+    let deadline = Instant::now() + update.timing.scale(RELAY_TIMEOUT);
+
+    agents.send_state_update(&agent_url, update, deadline).await.ok()
 }
 
 /// Returns true if any of `members` responds through another coordinator now. The updates that this
@@ -45,12 +45,15 @@ pub async fn is_any_reachable_via_relay(
     state: &ReplicationState,
     members: &[WorkerId],
 ) -> bool {
-    let routes = members.iter().flat_map(|member| relays(node, catalog).map(move |(_, relay_url)| (member, relay_url)));
-    let reports = routes.map(|(member, relay_url)| {
-        let update = StateUpdate { leader_confirmed: false, ..build_update(node, catalog, state, *member) };
-        send_via_relay(node.clone(), relay_url, update)
-    });
-    join_all(reports.collect::<Vec<_>>()).await.iter().any(Option::is_some)
+    let mut calls = Vec::new();
+    for member in members {
+        for (_, relay_url) in relays(node, catalog) {
+            let update = StateUpdate { leader_confirmed: false, ..build_update(node, catalog, state, *member) };
+            calls.push(send_via_relay(node.clone(), relay_url, update));
+        }
+    }
+
+    join_all(calls).await.iter().any(Option::is_some)
 }
 
 /// Builds the update for one member. Direct and relayed updates are identical.
@@ -61,6 +64,7 @@ pub(super) fn build_update(
     worker: WorkerId,
 ) -> StateUpdate {
     let server = |id: &WorkerId| Some((*id, catalog.workers.get(id)?.postgres.clone()));
+
     StateUpdate {
         cluster_id: catalog.cluster_id().unwrap_or_default().to_owned(),
         worker,
@@ -78,7 +82,8 @@ pub(super) fn relays<'a>(
     catalog: &'a Catalog,
 ) -> impl Iterator<Item = (CoordinatorId, String)> + use<'a> {
     let local_id = node.id();
-    catalog.coordinators.iter().filter(move |(id, _)| **id != local_id).map(|(id, other)| (*id, other.internal.clone()))
+    let others = catalog.coordinators.iter().filter(move |(id, _)| **id != local_id);
+    others.map(|(id, other)| (*id, other.internal.clone()))
 }
 
 /// Sends an update through the coordinator at the internal base URL `relay_url`.

@@ -54,6 +54,7 @@ impl Rebalancer {
     pub async fn plan(&self, policy: BalancePolicy, max_shard_bytes: Option<u64>) -> Arc<CachedPlan> {
         let rebalancer = self.clone();
         let pinned = self.fetch_pinned_shards().await;
+
         // Planning for a large cluster takes a substantial fraction of a second, which would stall
         // other requests on the async runtime.
         let planned = tokio::task::spawn_blocking(move || rebalancer.compute_plan(policy, max_shard_bytes, pinned));
@@ -66,6 +67,7 @@ impl Rebalancer {
         let agents = AgentClient::new(self.node.client().clone());
         let catalog = &routing.catalog;
         let deadline = Instant::now() + AGENT_CHECK_TIMEOUT;
+
         let mut groups = Vec::new();
         let mut requests = Vec::new();
         for (id, group) in &catalog.groups {
@@ -75,10 +77,13 @@ impl Rebalancer {
             }
         }
         let responses = join_all(requests).await;
+
         let mut pinned = BTreeMap::new();
         for ((group, primary), response) in groups.into_iter().zip(responses) {
             let cached = || self.status_cache.status(primary).map(|status| status.issues.clone());
-            for issue in response.ok().or_else(cached).unwrap_or_default() {
+            let issues = response.ok().or_else(cached).unwrap_or_default();
+
+            for issue in issues {
                 let IssueKind::ShardsPinned { shards } = issue.kind else { continue };
                 for PinnedShard { shard, objects } in shards {
                     // The report of a shard's previous owner can be out of date.
@@ -88,6 +93,7 @@ impl Rebalancer {
                 }
             }
         }
+
         pinned
     }
 
@@ -98,18 +104,23 @@ impl Rebalancer {
         pinned: BTreeMap<ShardId, String>,
     ) -> Arc<CachedPlan> {
         let routing = self.node.routing_table();
+
         let is_available = |group: &Group| {
             self.status_cache.was_up_recently(group.primary) && can_acknowledge_writes(&self.status_cache, group)
         };
         let capabilities_of = |worker| self.status_cache.status(worker)?.move_capabilities;
         let size = |shard, collection: &CollectionName| self.status_cache.size(Some(shard), collection);
         let mut input = planner_input(&routing.catalog, is_available, capabilities_of, size);
+
         input.pinned = pinned;
         input.max_shard_bytes = Some(max_shard_bytes.unwrap_or_else(|| shard_size_limit(&routing.catalog)));
         for (id, shard) in &mut input.shards {
             shard.query_load = query_load(&self.status_cache, &routing.catalog, *id);
-            input.tenants.extend(largest_tenant(&self.status_cache, &routing.catalog, *id).map(|tenant| (*id, tenant)));
+            if let Some(tenant) = largest_tenant(&self.status_cache, &routing.catalog, *id) {
+                input.tenants.insert(*id, tenant);
+            }
         }
+
         let planned = plan(&input, policy);
         let summary = RebalancePlan {
             plan_id: format!("{:032x}", rand::random::<u128>()),
@@ -117,17 +128,20 @@ impl Rebalancer {
             report: planned.report,
         };
         let plan = Arc::new(CachedPlan { moves: planned.moves, summary });
+
         let mut plans = self.plans.lock().expect(NOT_POISONED);
         plans.push_back(plan.clone());
         if plans.len() > MAX_CACHED_PLANS {
             plans.pop_front();
         }
+
         plan
     }
 
     /// Returns a plan that this coordinator created, unless it has been evicted.
     pub fn cached_plan(&self, plan_id: &str) -> Option<Arc<CachedPlan>> {
-        self.plans.lock().expect(NOT_POISONED).iter().find(|plan| plan.summary.plan_id == plan_id).cloned()
+        let plans = self.plans.lock().expect(NOT_POISONED);
+        plans.iter().find(|plan| plan.summary.plan_id == plan_id).cloned()
     }
 }
 
@@ -160,6 +174,7 @@ fn planner_input(
         let capabilities = capabilities_of(group.primary);
         let can_be_source = capabilities.is_none_or(MoveCapabilities::can_be_source);
         let can_be_target = capabilities.is_none_or(MoveCapabilities::can_be_target);
+
         let availability = match group.state {
             _ if !is_available(group) => GroupAvailability::Unreachable,
             GroupState::Active if !can_be_target => GroupAvailability::Unreachable,
@@ -168,20 +183,25 @@ fn planner_input(
             GroupState::Draining if can_be_source => GroupAvailability::Draining,
             GroupState::Draining => GroupAvailability::Unreachable,
         };
+
         let planner_group =
             PlannerGroup { name: group.name.to_string(), capacity: catalog.primary(group).capacity, availability };
         (*id, planner_group)
     });
+
     let shards = catalog.placements.iter().map(|(id, placement)| {
         // Only data that a move would copy counts toward the balance.
         let shard_size = catalog.movable_shard_size(|collection| size(*id, collection));
+
         // A shard cannot move again until its previous move has been cleaned up.
         let open_move = catalog.moves.values().find(|job| job.is_open() && job.involves_shard(*id));
         // The sizes of a resharding job's targets are unknown, so its sources count where they are.
         let moving_to = open_move
             .map(|job| if job.is_pending() && !job.is_reshard() { job.target_group() } else { placement.group });
+
         (*id, PlannerShard { group: placement.group, moving_to, size: shard_size, query_load: None })
     });
+
     PlannerInput {
         groups: groups.collect(),
         shards: shards.collect(),

@@ -6,6 +6,7 @@ use super::can_acknowledge_writes;
 use crate::agents::AgentStatusCache;
 use crate::raft::CatalogNode;
 use atoll_common::{FailureStreak, log_failure};
+use atoll_core::catalog::Group;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -27,11 +28,8 @@ pub struct PlanRunner {
 impl PlanRunner {
     /// Spawns the task, which is idle unless this coordinator is the leader.
     pub fn start(node: CatalogNode, status_cache: AgentStatusCache) -> Self {
-        Self {
-            _task: AbortOnDropHandle::new(tokio::spawn(async move {
-                node.while_leading(|| start_planned_moves(&node, &status_cache)).await
-            })),
-        }
+        let task = tokio::spawn(async move { node.while_leading(|| start_planned_moves(&node, &status_cache)).await });
+        Self { _task: AbortOnDropHandle::new(task) }
     }
 }
 
@@ -39,17 +37,17 @@ impl PlanRunner {
 async fn start_planned_moves(node: &CatalogNode, status_cache: &AgentStatusCache) {
     let mut routing_watch = node.watch_routing();
     let mut failures = FailureStreak::default();
+
     loop {
-        let next = routing_watch
-            .borrow_and_update()
-            .catalog
-            .next_rebalance_command(|group| can_acknowledge_writes(status_cache, group));
+        let is_writable = |group: &Group| can_acknowledge_writes(status_cache, group);
+        let next = routing_watch.borrow_and_update().catalog.next_rebalance_command(is_writable);
         let Some(command) = next else {
             if let Ok(Err(_)) = timeout(RECHECK_INTERVAL, routing_watch.changed()).await {
                 return;
             }
             continue;
         };
+
         // The next routing table's catalog shows the outcome. An outdated command has no effect.
         if let Err(error) = node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
             log_failure!(failures, error.to_string(), "failed to start a planned move; will retry");
@@ -57,6 +55,7 @@ async fn start_planned_moves(node: &CatalogNode, status_cache: &AgentStatusCache
         } else {
             failures.reset();
         }
+
         if routing_watch.has_changed().is_err() {
             return;
         }

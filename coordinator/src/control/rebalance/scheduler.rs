@@ -30,11 +30,8 @@ pub struct RebalanceScheduler {
 impl RebalanceScheduler {
     /// Spawns the task, which is idle unless this coordinator is the leader.
     pub fn start(node: CatalogNode, rebalancer: Rebalancer) -> Self {
-        Self {
-            _task: AbortOnDropHandle::new(tokio::spawn(async move {
-                node.while_leading(|| run_schedule(&node, &rebalancer)).await
-            })),
-        }
+        let task = tokio::spawn(async move { node.while_leading(|| run_schedule(&node, &rebalancer)).await });
+        Self { _task: AbortOnDropHandle::new(task) }
     }
 }
 
@@ -43,9 +40,11 @@ async fn run_schedule(node: &CatalogNode, rebalancer: &Rebalancer) {
     let routing_watch = node.watch_routing();
     let leader_since_s = Timestamp::now().as_second();
     let mut failures = FailureStreak::default();
+
     while routing_watch.has_changed().is_ok() {
         let now_s = Timestamp::now().as_second();
         let catalog = routing_watch.borrow().catalog.clone();
+
         if let Some(command) = next_command(&catalog, rebalancer, leader_since_s, now_s).await {
             match node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
                 Ok(committed) => {
@@ -58,6 +57,7 @@ async fn run_schedule(node: &CatalogNode, rebalancer: &Rebalancer) {
                 }
             }
         }
+
         sleep(CHECK_INTERVAL).await;
     }
 }
@@ -90,22 +90,26 @@ async fn next_command(
         }
         ScheduleAction::Trigger { due_s, needs_plan } => (due_s, needs_plan),
     };
+
     let policy = &catalog.schedule.as_ref()?.policy;
-    let plan = match BalancePolicy::new(policy.by, policy.threshold).filter(|_| needs_plan) {
-        Some(policy) => {
-            let planned = rebalancer.plan(policy, None).await;
-            if !all_groups_reported(&planned.summary.report) && should_wait_for_agents(due_s, leader_since_s, now_s) {
-                return None;
-            }
-            if let Some(reason) = planned.summary.report.blocked_reason() {
-                tracing::warn!(reason, "the scheduled rebalancing plan is blocked and contains no moves");
-            }
-            let plan_id = planned.summary.plan_id.clone();
-            let planned_at = planned.summary.catalog_version;
-            (!planned.moves.is_empty()).then(|| ScheduledPlan { plan_id, planned_at, moves: planned.moves.clone() })
-        }
-        None => None,
+    let Some(policy) = BalancePolicy::new(policy.by, policy.threshold).filter(|_| needs_plan) else {
+        return Some(CatalogCommand::FireSchedule { due_s, now_s, plan: None });
     };
+
+    let planned = rebalancer.plan(policy, None).await;
+    let summary = &planned.summary;
+    if !all_groups_reported(&summary.report) && should_wait_for_agents(due_s, leader_since_s, now_s) {
+        return None;
+    }
+    if let Some(reason) = summary.report.blocked_reason() {
+        tracing::warn!(reason, "the scheduled rebalancing plan is blocked and contains no moves");
+    }
+
+    let plan = (!planned.moves.is_empty()).then(|| ScheduledPlan {
+        plan_id: summary.plan_id.clone(),
+        planned_at: summary.catalog_version,
+        moves: planned.moves.clone(),
+    });
     Some(CatalogCommand::FireSchedule { due_s, now_s, plan })
 }
 

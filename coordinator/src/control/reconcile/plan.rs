@@ -41,13 +41,16 @@ pub fn plan_reconciliation(
     if catalog.placements.is_empty() {
         return plan;
     }
-    plan.newer_version =
-        applied.values().map(|ack| ack.catalog_version).max().filter(|applied| *applied > catalog.version);
+
+    let highest_applied = applied.values().map(|ack| ack.catalog_version).max();
+    plan.newer_version = highest_applied.filter(|version| *version > catalog.version);
     if plan.newer_version.is_some() {
         return plan;
     }
+
     let is_outdated = |group: &GroupId| applied.get(group).is_none_or(|ack| ack.catalog_version < catalog.version);
     plan.to_update.extend(groups_storing_every_version(catalog).filter(is_outdated));
+
     // This function runs after each agent's response, so list the shard owners only once.
     let mut hosts: BTreeMap<Distribution, Vec<GroupId>> = BTreeMap::new();
     for (id, collection) in &catalog.collections {
@@ -55,6 +58,7 @@ pub fn plan_reconciliation(
         let hosts: &[GroupId] = hosts
             .entry(collection.settings.distribution)
             .or_insert_with(|| hosting_groups(catalog, collection).collect());
+
         let is_lagging = |group: &GroupId| applied.get(group).is_none_or(|ack| ack.catalog_version < required_version);
         let mut lagging: BTreeSet<GroupId> = hosts.iter().copied().filter(is_lagging).collect();
         // This includes converged collections: an agent that has regressed or received a shard must
@@ -63,14 +67,17 @@ pub fn plan_reconciliation(
         if collection.converged {
             continue;
         }
+
         // A blocked group needs no update, because its agent retries at each registration.
-        lagging.extend(hosts.iter().filter(|group| applied.get(*group).is_some_and(|ack| ack.is_blocked(*id))));
+        let is_blocked = |group: &GroupId| applied.get(group).is_some_and(|ack| ack.is_blocked(*id));
+        lagging.extend(hosts.iter().copied().filter(is_blocked));
         if lagging.is_empty() {
             plan.converged.push((*id, collection.changed_at));
         } else {
             plan.waiting.insert(*id, lagging);
         }
     }
+
     plan
 }
 
@@ -79,6 +86,7 @@ pub fn plan_reconciliation(
 fn groups_storing_every_version(catalog: &Catalog) -> impl Iterator<Item = GroupId> {
     let is_in_cutover =
         move |id: GroupId| catalog.moves.values().any(|job| job.may_block_writes() && job.involves_group(id));
+
     let archiving = catalog.groups.iter().filter(move |(_, group)| catalog.primary(group).archives);
     archiving.map(|(id, _)| *id).filter(move |id| !is_in_cutover(*id))
 }

@@ -8,7 +8,7 @@ use crate::agents::{AgentClient, AgentStatusCache};
 use crate::raft::CatalogNode;
 use atoll_common::http::client::CallError;
 use atoll_common::{FailureStreak, log_failure};
-use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Placement, RECOVERY_VERSION_GAP};
+use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Group, Placement, RECOVERY_VERSION_GAP};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::internal::agent::{DesiredState, DesiredStateAck};
@@ -39,11 +39,8 @@ pub struct CollectionReconciler {
 impl CollectionReconciler {
     /// Spawns the task, which is idle unless this coordinator is the leader.
     pub fn start(node: CatalogNode, status_cache: AgentStatusCache) -> Self {
-        Self {
-            _task: AbortOnDropHandle::new(tokio::spawn(async move {
-                node.while_leading(|| reconcile(&node, &status_cache)).await
-            })),
-        }
+        let task = tokio::spawn(async move { node.while_leading(|| reconcile(&node, &status_cache)).await });
+        Self { _task: AbortOnDropHandle::new(task) }
     }
 }
 
@@ -82,18 +79,22 @@ async fn reconcile(node: &CatalogNode, status_cache: &AgentStatusCache) {
         failing: BTreeMap::new(),
     };
     let mut commit_failures = FailureStreak::default();
+
     loop {
         let routing = routing_watch.borrow_and_update().clone();
         let catalog = routing.catalog.clone();
         state.observe_placements(&catalog);
+
         let plan = plan_reconciliation(&catalog, state.placed_at, &state.applied_versions(&catalog));
         if let Some(applied) = plan.newer_version {
             skip_lost_versions(node, applied).await;
             // Treat this like a placement change, so that earlier applied versions do not count.
             state.placements.clear();
         }
+
         mark_converged(node, &plan, &mut commit_failures).await;
         state.send_updates(&routing, &plan);
+
         let delay = if plan == ReconcilePlan::default() { IDLE_INTERVAL } else { RETRY_INTERVAL };
         tokio::select! {
             changed = routing_watch.changed() => if changed.is_err() { return },
@@ -112,8 +113,10 @@ async fn skip_lost_versions(node: &CatalogNode, applied: CatalogVersion) {
     if node.catch_up(deadline).await.is_err() || node.routing_table().version >= applied {
         return;
     }
+
     let version = node.routing_table().version;
     tracing::info!(%version, %applied, "skipping catalog versions that the workers have already applied");
+
     let past = CatalogVersion(applied.0 + RECOVERY_VERSION_GAP);
     if let Err(error) = node.propose(CatalogCommand::SkipVersions { past }, deadline).await {
         tracing::warn!(%error, "failed to skip the lost catalog versions; will retry");
@@ -124,6 +127,7 @@ async fn mark_converged(node: &CatalogNode, plan: &ReconcilePlan, failures: &mut
     if plan.converged.is_empty() {
         failures.reset();
     }
+
     for (id, changed_at) in &plan.converged {
         let command = CatalogCommand::MarkCollectionConverged { id: *id, changed_at: *changed_at };
         match node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
@@ -161,13 +165,14 @@ impl ReconcilerState {
             let ack = self.acks.get(&worker);
             let entry = self.status_cache.entry(worker);
             let seen_at = entry.as_ref().and_then(|entry| entry.last_seen_at);
+
             match ack {
                 Some((ack, acked_at)) if seen_at.is_none_or(|seen_at| *acked_at >= seen_at) => Some(ack.clone()),
                 Some(_) | None => entry?.status?.latest_ack(),
             }
         };
-        let group_version =
-            |(id, group): (&GroupId, &atoll_core::catalog::Group)| Some((*id, worker_version(group.primary)?));
+
+        let group_version = |(id, group): (&GroupId, &Group)| Some((*id, worker_version(group.primary)?));
         catalog.groups.iter().filter_map(group_version).collect()
     }
 
@@ -179,6 +184,7 @@ impl ReconcilerState {
                 continue;
             }
             let Some(desired) = routing.desired_state(group.primary) else { continue };
+
             let agent_url = catalog.primary(group).agent_url.clone();
             let call = self.calls.spawn(send_update(self.agents.clone(), *id, group.primary, agent_url, desired));
             self.in_flight.insert(call.id(), group.primary);
@@ -204,16 +210,15 @@ impl ReconcilerState {
                 self.failing.remove(&worker);
                 self.acks.insert(worker, (ack, Instant::now()));
             }
+            Err(error) if is_expected_rejection(&error) => {
+                tracing::debug!(
+                    %group, error = error_chain(&error), "the agent is not ready for the desired state; will retry"
+                );
+            }
             Err(error) => {
-                if is_expected_rejection(&error) {
-                    tracing::debug!(
-                        %group, error = error_chain(&error), "the agent is not ready for the desired state; will retry"
-                    );
-                } else {
-                    let failures = self.failing.entry(worker).or_default();
-                    let error = error_chain(&error);
-                    log_failure!(failures, error, %group, "the agent could not apply the desired state; will retry");
-                }
+                let failures = self.failing.entry(worker).or_default();
+                let error = error_chain(&error);
+                log_failure!(failures, error, %group, "the agent could not apply the desired state; will retry");
             }
         }
     }
@@ -231,6 +236,7 @@ async fn send_update(
         // Back off here, so that an agent that fails immediately is not retried in a tight loop.
         sleep(RETRY_INTERVAL).await;
     }
+
     (group, worker, response)
 }
 

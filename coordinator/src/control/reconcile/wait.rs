@@ -48,6 +48,7 @@ pub async fn wait_for_convergence(
     if let Ok(Ok(_)) = timeout_at(deadline, converged).await {
         return ConvergenceStatus::Converged;
     }
+
     let routing = node.routing_table();
     if !routing.is_placed() {
         return ConvergenceStatus::NotPlaced;
@@ -55,10 +56,9 @@ pub async fn wait_for_convergence(
     if let Some(blocked) = find_blocked(&routing.catalog, status_cache, id, changed_at) {
         return blocked;
     }
-    match lagging_groups(&routing.catalog, status_cache, id, changed_at) {
-        groups if groups.is_empty() => ConvergenceStatus::NotRecorded,
-        groups => ConvergenceStatus::Lagging { groups },
-    }
+
+    let groups = lagging_groups(&routing.catalog, status_cache, id, changed_at);
+    if groups.is_empty() { ConvergenceStatus::NotRecorded } else { ConvergenceStatus::Lagging { groups } }
 }
 
 fn is_converged(catalog: &Catalog, id: CollectionId) -> bool {
@@ -85,11 +85,15 @@ fn lagging_groups(
     changed_at: CatalogVersion,
 ) -> Vec<String> {
     let Some(collection) = catalog.collections.get(&id) else { return Vec::new() };
-    let lagging = hosting_groups(catalog, collection).filter_map(|group| {
+
+    let mut lagging = Vec::new();
+    for group in hosting_groups(catalog, collection) {
         let group = &catalog.groups[&group];
         let applied = status_cache.status(group.primary).and_then(|status| status.latest_ack());
-        let is_current = applied.is_some_and(|ack| ack.catalog_version >= changed_at);
-        (!is_current).then(|| group.name.to_string())
-    });
-    lagging.collect()
+        if applied.is_none_or(|ack| ack.catalog_version < changed_at) {
+            lagging.push(group.name.to_string());
+        }
+    }
+
+    lagging
 }
