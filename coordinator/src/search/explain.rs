@@ -47,12 +47,15 @@ impl Searcher {
             // PostgreSQL's plans count rows of all namespaces.
             scope.authorize(AccessScope::All).map_err(|_| RequestError::PgPlanForbidden)?;
         }
+
         let mut search = search_request::validate(&request.search, &scope)?;
         search.explain = request.analyze;
         let search = &search;
+
         let reader = &ReplicaReader::new(self, search, scope.routing.version, session.clone());
         let vector = self.query_vector(&scope, search, reader, deadline).await?;
         let (query, second_query) = queries(search, vector.as_ref());
+
         let attempt = |scope: CollectionScope| async move {
             let context = SearchContext { searcher: self, scope: &scope, search, reader, query, started, deadline };
             let (plan, explanation, response) = match second_query {
@@ -62,10 +65,12 @@ impl Searcher {
                 }
                 Some(keyword) => Box::pin(explain_hybrid(&context, keyword, request)).await?,
             };
+
             let session = reader.session_token().encode();
             let answer = response.map(|response| SearchResponse { session, ..response });
             Ok::<_, RequestError>(ExplainResponse { plan, catalog_version: scope.routing.version, explanation, answer })
         };
+
         read_in_one_layout(&self.routing_watch, &scope, deadline, attempt).await
     }
 }
@@ -108,14 +113,17 @@ async fn explain_ranking(
 ) -> Result<ExplainedRanking, RequestError> {
     let mut result = if request.analyze { Some(execute::search(context).await?) } else { None };
     let analyzed = result.as_mut().and_then(|result| result.response.explain.take());
+
     let plan = match &result {
         Some(result) => &result.plan,
         None => &execute::plan(context)?,
     };
     let mut explanation = analyzed.unwrap_or_else(|| explain_plan(context, plan, &[], Vec::new()));
+
     if request.pg_plan {
         add_pg_plans(context, plan, &mut explanation, request.analyze).await;
     }
+
     Ok(ExplainedRanking { plan: execute::summarize(plan), explanation, result })
 }
 
@@ -130,15 +138,17 @@ pub(super) fn explain_plan(
     for (batch_index, batch) in plan.batches.iter().enumerate() {
         let hit_rows: Vec<usize> = hits.iter().filter(|hit| hit.batch == batch_index).map(|hit| hit.row).collect();
         for (table, shard) in batch.shards.iter().enumerate() {
-            explained
-                .push((shard, explain_shard(context, plan, shard, shard_run_stats(context, batch, table, &hit_rows))));
+            let run = shard_run_stats(context, batch, table, &hit_rows);
+            explained.push((shard, explain_shard(context, plan, shard, run)));
         }
     }
     explained.sort_by_key(|(_, shard)| shard.shard);
+
     let is_restricted = context.scope.grant.namespaces().is_some();
     if is_restricted {
         explained.iter_mut().for_each(|(_, shard)| hide_other_namespaces(shard));
     }
+
     let wants_index = context.scope.collection.settings.index.kind.is_in_postgres() && !context.search.exact;
     let evidence = explained.iter().map(|(shard, explained)| ShardEvidence {
         explained,
@@ -153,12 +163,9 @@ pub(super) fn explain_plan(
         total_ms: (!phases.is_empty()).then(|| millis_since(context.started)),
     });
     warnings.retain(|warning| !is_restricted || warning.code != WarningCode::StatisticsMissing);
-    SearchExplanation {
-        shards: explained.into_iter().map(|(_, shard)| shard).collect(),
-        phases,
-        warnings,
-        keyword: None,
-    }
+
+    let shards = explained.into_iter().map(|(_, shard)| shard).collect();
+    SearchExplanation { shards, phases, warnings, keyword: None }
 }
 
 /// Removes the figures that depend on rows outside the scope, for an API key that is limited to
@@ -186,6 +193,17 @@ fn explain_shard(
     shard: &ShardSearch,
     run: Option<ShardRunStats>,
 ) -> ShardExplain {
+    let ef = match shard.plan.strategy {
+        SearchStrategy::Hnsw { ef } => Some(ef),
+        SearchStrategy::Exact | SearchStrategy::AgentIndex { .. } | SearchStrategy::Vchordrq => None,
+    };
+    let candidates_wanted = match shard.strategy() {
+        SearchStrategy::AgentIndex { .. } => plan.neighbours,
+        SearchStrategy::Exact | SearchStrategy::Hnsw { .. } | SearchStrategy::Vchordrq => {
+            plan.params.row_limit(shard.strategy())
+        }
+    };
+
     let target = &shard.target;
     ShardExplain {
         shard: target.route.shard,
@@ -196,17 +214,9 @@ fn explain_shard(
         generation: target.route.generation,
         strategy: if shard.fallback.is_some() { "exact_fallback" } else { shard.strategy_name() }.to_owned(),
         why: shard.plan.reason.to_owned(),
-        ef: match shard.plan.strategy {
-            SearchStrategy::Hnsw { ef } => Some(ef),
-            SearchStrategy::Exact | SearchStrategy::AgentIndex { .. } | SearchStrategy::Vchordrq => None,
-        },
+        ef,
         rows_by: (shard.strategy() == SearchStrategy::Exact).then(|| shard.plan.row_path.as_str().to_owned()),
-        candidates_wanted: match shard.strategy() {
-            SearchStrategy::AgentIndex { .. } => plan.neighbours,
-            SearchStrategy::Exact | SearchStrategy::Hnsw { .. } | SearchStrategy::Vchordrq => {
-                plan.params.row_limit(shard.strategy())
-            }
-        },
+        candidates_wanted,
         rows: shard.input.rows,
         exact_cost_us: shard.plan.exact_cost_us,
         index_cost_us: shard.plan.index_cost_us,
@@ -228,6 +238,7 @@ fn shard_run_stats(
     let nearest = &fetched.nearest;
     let scan = fetched.scans[table].as_ref().and_then(|scan| scan.as_ref().ok());
     let tail_size = nearest.tail_sizes.iter().find(|(index, _)| *index == table);
+
     Some(ShardRunStats {
         started_ms: millis(fetched.started.saturating_duration_since(context.started)),
         queued_ms: millis(nearest.queue_time),
@@ -260,13 +271,17 @@ async fn add_pg_plans(
         let candidates = batch.fetched().and_then(|fetched| fetched.candidates.as_ref());
         let (mut knn_batch, _) = execute::build_knn_batch(context, plan, batch, batch.lead_target(), candidates);
         knn_batch.tables = vec![knn_batch.tables.swap_remove(table)];
+
         let analyze = analyze && batch.fetched().is_some() && !shard.fallback_timed_out;
         let span = worker_span::sql("explain", &shard.target);
-        (shard, span.finish(knn::pg_plan(&shard.target.pool, &knn_batch, analyze, context.deadline).await))
+        let pg_plan = knn::pg_plan(&shard.target.pool, &knn_batch, analyze, context.deadline).await;
+        (shard, span.finish(pg_plan))
     });
+
     for (shard, result) in join_all(requests.collect::<Vec<_>>()).await {
         let id = shard.target.route.shard;
         let Some(explained) = explanation.shards.iter_mut().find(|explained| explained.shard == id) else { continue };
+
         match result {
             Ok(pg_plan) => {
                 let expected = ExpectedPlan {

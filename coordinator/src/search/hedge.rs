@@ -34,12 +34,14 @@ pub(super) async fn hedged_request<T, E, F: Future<Output = Result<T, E>>>(
     let mut failures = Vec::new();
     let mut in_flight: FuturesUnordered<F> = attempts.next().into_iter().collect();
     let mut hedge_delay = delays.hedge_delay.filter(|hedge_delay| *hedge_delay < delays.stall_timeout);
+
     loop {
         let delay = hedge_delay.unwrap_or(delays.stall_timeout);
         let finished = match attempts.peek() {
             Some(_) => timeout(delay, in_flight.next()).await,
             None => Ok(in_flight.next().await),
         };
+
         let start_next = match finished {
             Ok(Some(Ok(response))) => return Ok(response),
             Ok(Some(Err(failure))) => {

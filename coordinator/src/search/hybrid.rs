@@ -120,21 +120,23 @@ impl Fuser {
             ranking.complete || matches!(ranking.short_reason, Some(ShortReason::FewerMatches | ShortReason::MinScore))
         });
 
+        let timings = SearchTimings {
+            total_ms: millis_since(context.started),
+            fanout_ms: vector.timings.fanout_ms.max(keyword.timings.fanout_ms),
+            slowest_shard_ms: vector.timings.slowest_shard_ms.max(keyword.timings.slowest_shard_ms),
+            merge_ms: vector.timings.merge_ms + keyword.timings.merge_ms,
+        };
         let response = SearchResponse {
             short_reason: execute::short_reason(hits.len(), search.k, has_all_matches, merged.cut_by_score),
             hits,
             complete,
             coverage: combine_coverage(vector.coverage, keyword.coverage),
             plan: combine_plans(vector.plan, &keyword.plan),
-            timings: SearchTimings {
-                total_ms: millis_since(context.started),
-                fanout_ms: vector.timings.fanout_ms.max(keyword.timings.fanout_ms),
-                slowest_shard_ms: vector.timings.slowest_shard_ms.max(keyword.timings.slowest_shard_ms),
-                merge_ms: vector.timings.merge_ms + keyword.timings.merge_ms,
-            },
+            timings,
             explain: vector.explain.zip(keyword.explain).map(|(vector, keyword)| combine_explanations(vector, keyword)),
             ..vector
         };
+
         FusedResult { response, lacks_groups }
     }
 
@@ -149,10 +151,12 @@ impl Fuser {
             let fused =
                 self.hits.entry(id).or_insert(FusedHit { hit, group, fused_score: None, unfused_score: f64::MIN });
 
-            match (self.is_second_pass, contributions.get(position)) {
-                (true, _) => fused.unfused_score = fused.unfused_score.max(grouped_score(method, weight, position)),
-                (false, Some(contribution)) => *fused.fused_score.get_or_insert(0.0) += contribution,
-                (false, None) => fused.unfused_score = fused.unfused_score.max(unfused_score(method, weight, position)),
+            if self.is_second_pass {
+                fused.unfused_score = fused.unfused_score.max(grouped_score(method, weight, position));
+            } else if let Some(contribution) = contributions.get(position) {
+                *fused.fused_score.get_or_insert(0.0) += contribution;
+            } else {
+                fused.unfused_score = fused.unfused_score.max(unfused_score(method, weight, position));
             }
         }
 
@@ -168,11 +172,12 @@ impl FusedHit {
 
 /// Counts a shard as failed if it is missing from either ranking.
 fn combine_coverage(vector: SearchCoverage, keyword: SearchCoverage) -> SearchCoverage {
-    let total = vector.shards.total;
     let mut failures = vector.failures;
     failures.extend(keyword.failures);
     failures.sort_by_key(|failure| failure.shard);
     failures.dedup_by_key(|failure| failure.shard);
+
+    let total = vector.shards.total;
     let failed = failures.len() as u32;
     SearchCoverage { shards: ShardCoverage { total, ok: total.saturating_sub(failed), failed }, failures }
 }
@@ -191,11 +196,13 @@ pub(super) fn combine_explanations(mut vector: SearchExplanation, keyword: Searc
     vector.shards.extend(keyword.shards);
     vector.phases.extend(keyword.phases);
     vector.phases.sort_by(|a, b| a.started_ms.total_cmp(&b.started_ms));
+
     for warning in keyword.warnings {
         if !vector.warnings.contains(&warning) {
             vector.warnings.push(warning);
         }
     }
+
     SearchExplanation { keyword: keyword.keyword, ..vector }
 }
 

@@ -21,13 +21,16 @@ pub(super) async fn fetch_entry_vector(
 ) -> Result<Vector, RequestError> {
     let target = scope.shard_target(workers, scope.route(&id.namespace, id.key.as_str())?);
     let ids = std::slice::from_ref(id);
+
     let look_up = |target: ShardTarget, lsn_tracking| async move {
         let span = worker_span::sql("read", &target);
         let include = &[IncludeField::Vector];
         span.finish(read::get_with_lsn(&target.pool, &target.table, ids, None, include, lsn_tracking, deadline).await)
     };
+
     let (target, result) = reader.read(&target, ReplicaPreference::Any, deadline, look_up).await;
     let entries = result.map_err(|error| target.read_error(error))?;
+
     let entry = entries.into_iter().next().ok_or(RequestError::EntryNotFound)?;
     entry.vector.flatten().ok_or_else(|| RequestError::invalid("/like", "the entry has no vector to search with"))
 }

@@ -136,12 +136,14 @@ impl Searcher {
         let (query, second_query) = queries(&search, vector.as_ref());
         let context =
             SearchContext { searcher: self, scope: &scope, search: &search, reader: &reader, query, started, deadline };
+
         let (SearchQuery::Vector(query_vector), None) = (query, second_query) else {
             // Every write in the scope changes the BM25 scores, so these results are not cached.
             let response = match second_query {
                 Some(keyword) => Box::pin(hybrid::search(&context, keyword)).await?,
                 None => Box::pin(execute::search_with_restart(&context)).await?.response,
             };
+
             let response = SearchResponse { session: reader.session_token().encode(), ..response };
             return Ok(SearchOutput { response, executed: None });
         };
@@ -154,16 +156,23 @@ impl Searcher {
             let response = SearchResponse { session: reader.session_token().encode(), ..response };
             return Ok(SearchOutput { response, executed: None });
         }
-        let cache_entry = lookup.map(|lookup| self.cache.begin_search(&lookup, &scope, &search)).transpose()?.flatten();
+
+        let cache_entry = match lookup {
+            Some(lookup) => self.cache.begin_search(&lookup, &scope, &search)?,
+            None => None,
+        };
 
         let outcome = execute::search_with_restart(&context).await?;
+
         // The cache key and the validator describe the routing snapshot of the first attempt.
         let was_restarted = outcome.response.catalog_version != scope.routing.version;
         if let Some(entry) = cache_entry.filter(|_| outcome.response.complete && !was_restarted) {
             self.cache.insert(entry, &outcome.response, outcome.expires_at);
         }
+
         let response = SearchResponse { session: reader.session_token().encode(), ..outcome.response };
-        Ok(SearchOutput { response, executed: vector.map(|vector| ExecutedSearch { scope, search, vector }) })
+        let executed = vector.map(|vector| ExecutedSearch { scope, search, vector });
+        Ok(SearchOutput { response, executed })
     }
 
     /// Runs a validated search for `vector`, without the cache and without a session.
@@ -180,6 +189,7 @@ impl Searcher {
         let query = SearchQuery::Vector(vector);
         let started = Instant::now();
         let context = SearchContext { searcher: self, scope, search, reader, query, started, deadline };
+
         Ok(execute::search_with_restart(&context).await?.response)
     }
 
@@ -219,7 +229,8 @@ impl Searcher {
             (None, None, Some(_)) if search.mode == SearchMode::Keyword => None,
             (None, None, Some(_)) if has_no_namespaces => Some(placeholder_vector(scope)),
             (None, None, Some(text)) => {
-                Some(round(&Box::pin(self.embedders.embed_query(scope, text, deadline)).await?))
+                let embedded = Box::pin(self.embedders.embed_query(scope, text, deadline)).await?;
+                Some(round(&embedded))
             }
         })
     }

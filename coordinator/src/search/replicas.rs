@@ -121,6 +121,7 @@ impl<'a> ReplicaReader<'a> {
             target.check_not_superseded(session, catalog_version)?;
             Ok(read(target, LsnTracking::Off).await?.value)
         };
+
         self.read_primary_with_retry(target, deadline, read).await
     }
 
@@ -152,55 +153,71 @@ impl<'a> ReplicaReader<'a> {
         let Searcher { routing_watch, workers, .. } = self.searcher;
         let mut target = target.clone();
         let mut round = 1;
+
         loop {
-            let replicas = self.ranked_replicas(&target, preference);
-            let delays = HedgeDelays {
-                hedge_delay: replicas.first().and_then(|target| target.pool.hedge_delay()),
-                ..hedge_delays(deadline)
-            };
-            self.hedge_budget().record_read();
-            let first_pool = replicas.first().map(|target| target.pool.clone());
-            // A slow server may merely be busy, and hedging adds load, so it draws on the budget.
-            // After the stall timeout, a server that responds to no request at all is hedged
-            // regardless.
-            let may_hedge = |is_early_hedge: bool| {
-                let is_hung = !is_early_hedge && first_pool.as_ref().is_some_and(|pool| pool.is_unresponsive());
-                is_hung || self.hedge_budget().try_spend()
-            };
-            let attempts = replicas.into_iter().map(|target| async move {
-                let pool = target.pool.clone();
-                let read_guard = pool.start_read();
-                let result = read(target.clone(), LsnTracking::Off).await;
-                match &result {
-                    Ok(_) => read_guard.record_success(),
-                    Err(error) if is_transient_server_error(error) => read_guard.record_failure(),
-                    Err(_) => {}
-                }
-                result.map(|output| (target, output.value))
-            });
-            let mut failures = match hedged_request(attempts, delays, may_hedge).await {
+            let mut failures = match self.read_hedged(&target, preference, deadline, read).await {
                 Ok((target, value)) => return (target, Ok(value)),
                 Err(failures) => failures,
             };
+
             if failures.iter().any(|error| matches!(error, ShardError::Stale { .. })) {
                 // A lagging standby may not have the table yet. If the primary lacks it too, the
                 // shard has moved.
-                match self.read_primary(&target.on_member(workers, &target.route.primary), deadline, read).await {
+                let primary = target.on_member(workers, &target.route.primary);
+                match self.read_primary(&primary, deadline, read).await {
                     (target, Ok(value)) => return (target, Ok(value)),
                     (_, Err(error)) => failures.push(error),
                 }
             }
+
             let error = failures.pop().expect("the primary is always tried, so there is at least one failure");
-            if round == MAX_ROUNDS
-                || !is_transient_server_error(&error)
-                || Instant::now() + ROUND_RETRY_DELAY >= deadline
-            {
+            let may_retry = round < MAX_ROUNDS && is_transient_server_error(&error);
+            if !may_retry || Instant::now() + ROUND_RETRY_DELAY >= deadline {
                 return (target, Err(error));
             }
+
             sleep(ROUND_RETRY_DELAY).await;
             target = target.refresh(routing_watch, workers).unwrap_or(target);
             round += 1;
         }
+    }
+
+    /// Makes one pass over the group's replicas. Returns the first success, or else all failures.
+    async fn read_hedged<T, F: Future<Output = Result<ReadOutput<T>, ShardError>>>(
+        &self,
+        target: &ShardTarget,
+        preference: ReplicaPreference,
+        deadline: Instant,
+        read: &impl Fn(ShardTarget, LsnTracking) -> F,
+    ) -> Result<(ShardTarget, T), Vec<ShardError>> {
+        let replicas = self.ranked_replicas(target, preference);
+        let first_pool = replicas.first().map(|target| target.pool.clone());
+        let hedge_delay = first_pool.as_ref().and_then(|pool| pool.hedge_delay());
+        let delays = HedgeDelays { hedge_delay, ..hedge_delays(deadline) };
+        self.hedge_budget().record_read();
+
+        // A slow server may merely be busy, and hedging adds load, so it draws on the budget.
+        // After the stall timeout, a server that responds to no request at all is hedged
+        // regardless.
+        let may_hedge = |is_early_hedge: bool| {
+            let is_hung = !is_early_hedge && first_pool.as_ref().is_some_and(|pool| pool.is_unresponsive());
+            is_hung || self.hedge_budget().try_spend()
+        };
+
+        let attempts = replicas.into_iter().map(|target| async move {
+            let pool = target.pool.clone();
+            let read_guard = pool.start_read();
+            let result = read(target.clone(), LsnTracking::Off).await;
+
+            match &result {
+                Ok(_) => read_guard.record_success(),
+                Err(error) if is_transient_server_error(error) => read_guard.record_failure(),
+                Err(_) => {}
+            }
+            result.map(|output| (target, output.value))
+        });
+
+        hedged_request(attempts, delays, may_hedge).await
     }
 
     /// Reads from a standby that has replayed the session's position, falling back to the primary.
@@ -214,16 +231,19 @@ impl<'a> ReplicaReader<'a> {
         let Some(target) = &self.refresh_for_session(target, deadline).await else {
             return (target.clone(), Err(ShardError::Stale { worker: target.pool.worker().to_owned() }));
         };
-        let catalog_version = self.catalog_version.max(self.session.catalog_version());
+
         let route = &target.route;
-        let primary = target.on_member(&self.searcher.workers, &route.primary);
+        let catalog_version = self.catalog_version.max(self.session.catalog_version());
         let must_use_primary = preference == ReplicaPreference::Previous && target.is_primary();
         let requirement =
             ReplayRequirement::for_session(&self.session, route.group, route.group_generation, catalog_version);
         let requirement = requirement.filter(|_| !must_use_primary);
+
+        let primary = target.on_member(&self.searcher.workers, &route.primary);
         let mut targets = if requirement.is_some() { self.ranked_replicas(target, preference) } else { Vec::new() };
         targets.retain(|target| !target.is_primary());
         targets.push(primary.clone());
+
         let replay_deadline = Instant::now() + REPLAY_TIMEOUT;
         let attempts = targets.into_iter().map(|target| async move {
             match requirement.filter(|_| !target.is_primary()) {
@@ -233,6 +253,7 @@ impl<'a> ReplicaReader<'a> {
                 None => self.read_session_primary(target, deadline, read).await.map_err(Some),
             }
         });
+
         match hedged_request(attempts, hedge_delays(deadline), |is_early_hedge| !is_early_hedge).await {
             Ok((target, value)) => (target, Ok(value)),
             Err(failures) => {
@@ -251,6 +272,7 @@ impl<'a> ReplicaReader<'a> {
         if required_version <= self.catalog_version {
             return Some(target.clone());
         }
+
         let Searcher { routing_watch, workers, .. } = self.searcher;
         if wait_for_catalog_version(routing_watch, required_version, deadline).await {
             target.refresh(routing_watch, workers)
@@ -278,8 +300,10 @@ impl<'a> ReplicaReader<'a> {
                 }
             }
         };
+
         let (target, result) = self.read_primary_with_retry(&target, deadline, read).await;
         let (value, after) = result?;
+
         self.record_position(&target, after);
         Ok((target, value))
     }
@@ -307,6 +331,7 @@ impl<'a> ReplicaReader<'a> {
                 }
             };
             read_guard.record_success();
+
             let wal_span = wal_span?;
             match requirement.check(&wal_span) {
                 ReplayCheck::Satisfied => {
@@ -326,19 +351,23 @@ impl<'a> ReplicaReader<'a> {
         let route = &target.route;
         let Searcher { statistics, workers, .. } = self.searcher;
         let max_staleness = self.search.max_staleness;
+
         let is_stale = |standby| {
             max_staleness.is_some_and(|max_lag| statistics.is_standby_stale(route.primary.worker, standby, max_lag))
         };
         let standbys = route.standbys.iter().filter(|standby| !is_stale(standby.worker));
         let members = std::iter::once(&route.primary).chain(standbys);
         let targets: Vec<ShardTarget> = members.map(|member| target.on_member(workers, member)).collect();
+
         let costs: Vec<u64> = targets.iter().map(|target| target.pool.read_cost()).collect();
         let order = rank_replicas(&costs, rand::random());
         let mut targets: Vec<ShardTarget> = order.into_iter().map(|member| targets[member].clone()).collect();
+
         if preference == ReplicaPreference::Previous {
             let is_other = |member: &ShardTarget| member.pool.worker_id() != target.pool.worker_id();
             targets.sort_by_key(is_other);
         }
+
         targets
     }
 
@@ -373,6 +402,7 @@ async fn wait_for_replay(pool: &WorkerPool, required_lsn: Lsn, replay_deadline: 
             Err(_) => return false,
         }
     }
+
     false
 }
 

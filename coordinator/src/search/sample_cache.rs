@@ -86,6 +86,7 @@ impl<T: Send + Sync + 'static> SampleCache<T> {
     {
         let key = (scope.collection.changed_at, target.table.quoted());
         let now = Instant::now();
+
         let mut tables = self.tables.lock();
         let mut value = None;
         if let Some(slot) = tables.get_mut(&key) {
@@ -95,13 +96,13 @@ impl<T: Send + Sync + 'static> SampleCache<T> {
                 return value.map(|(value, _)| value);
             }
         }
+
         let stale_value = value.as_ref().map(|(value, _)| value.clone());
         let Ok(permit) = self.load_permits.clone().try_acquire_owned() else { return stale_value };
-        tables.insert(
-            key.clone(),
-            SampleSlot { value, table_rows, load_started_at: now, load_failed: false, last_used_at: now },
-        );
+        let slot = SampleSlot { value, table_rows, load_started_at: now, load_failed: false, last_used_at: now };
+        tables.insert(key.clone(), slot);
         drop(tables);
+
         let cache = self.clone();
         let load_future = load(target.clone(), now + LOAD_TIMEOUT);
         tokio::spawn(async move {
@@ -120,6 +121,7 @@ impl<T: Send + Sync + 'static> SampleCache<T> {
             }
             drop(permit);
         });
+
         stale_value
     }
 
@@ -128,6 +130,7 @@ impl<T: Send + Sync + 'static> SampleCache<T> {
         if let Some(slot) = tables.get_mut(key) {
             slot.value = value.map(|(value, bytes)| (Arc::new(value), bytes));
         }
+
         evict(&mut tables, self.config.max_bytes);
     }
 
@@ -144,6 +147,7 @@ impl<T> SampleSlot<T> {
         let size_changed = self.table_rows.abs_diff(table_rows) > self.table_rows / 4;
         let use_short_ttl = size_changed || self.load_failed || self.value.is_none();
         let ttl = if use_short_ttl { config.short_ttl } else { config.ttl };
+
         now.saturating_duration_since(self.load_started_at) < ttl
     }
 }
@@ -157,6 +161,7 @@ fn evict<T>(tables: &mut HashMap<TableKey, SampleSlot<T>>, max_bytes: usize) {
         let Some((_, freed)) = oldest.and_then(|slot| slot.value.take()) else { break };
         bytes -= freed;
     }
+
     while tables.len() > MAX_TABLES {
         let oldest = tables.iter().min_by_key(|(_, slot)| slot.last_used_at).map(|(key, _)| key.clone());
         if oldest.and_then(|key| tables.remove(&key)).is_none() {

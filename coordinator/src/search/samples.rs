@@ -84,20 +84,20 @@ impl SelectivityEstimator<'_> {
             let bytes = table_sample.bytes(MAX_CACHED_FILTERS.get());
             Ok(Some((CachedSample::new(table_sample), bytes)))
         })?;
+
         Some(self.evaluate(&cached))
     }
 
     fn evaluate(&self, cached: &CachedSample) -> Arc<SelectivityEstimate> {
         let hash = *self.hash.get_or_init(|| self.samples.hasher.hash_one((self.filter, self.visible_namespaces)));
         let estimates = || cached.estimates.lock();
+
         if let Some(estimate) = estimates().get(&hash) {
             return estimate.clone();
         }
-        let estimate = Arc::new(
-            cached
-                .sample
-                .evaluate(self.filter, |name| self.visible_namespaces.is_none_or(|visible| visible.contains(name))),
-        );
+
+        let is_visible = |name: &str| self.visible_namespaces.is_none_or(|visible| visible.contains(name));
+        let estimate = Arc::new(cached.sample.evaluate(self.filter, is_visible));
         estimates().put(hash, estimate.clone());
         estimate
     }

@@ -46,11 +46,9 @@ pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
     send: impl FnOnce(AgentCall<'a>) -> F,
 ) -> Result<Option<T>, ShardError> {
     let mut members = std::iter::once(&target.route.primary).chain(target.route.standbys.iter());
-    let (Some(member), Some(collection)) =
-        (members.find(|member| member.worker == target.pool.worker_id()), context.scope.collection_id())
-    else {
-        return Ok(None);
-    };
+    let Some(member) = members.find(|member| member.worker == target.pool.worker_id()) else { return Ok(None) };
+    let Some(collection) = context.scope.collection_id() else { return Ok(None) };
+
     let shards = || batches.iter().flat_map(|batch| &batch.shards);
     let shard_ids = || shards().map(|shard| shard.target.route.shard);
     let span = worker_span::for_shards(WorkerService::Agent, operation, target, shard_ids());
@@ -59,7 +57,8 @@ pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
     let remaining = context.deadline.saturating_duration_since(Instant::now());
     let scan_time: Duration = shards().map(ShardSearch::expected_scan_time).sum();
     let can_fall_back = scan_time * BUSY_SCAN_SLOWDOWN < remaining.mul_f64(1.0 - AGENT_TIME_SHARE);
-    let timeout = remaining.mul_f64(if can_fall_back { AGENT_TIME_SHARE } else { AGENT_TIME_SHARE_WITHOUT_FALLBACK });
+    let share = if can_fall_back { AGENT_TIME_SHARE } else { AGENT_TIME_SHARE_WITHOUT_FALLBACK };
+    let timeout = remaining.mul_f64(share);
 
     let timeout_ms = u32::try_from((timeout * 4 / 5).as_millis()).unwrap_or(u32::MAX).max(1);
     let call = AgentCall { url: &member.agent_url, collection, timeout_ms, deadline: Instant::now() + timeout };
@@ -69,6 +68,7 @@ pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
         // The worker was replaced as primary. The fetch phase then queries the new one.
         () = target.pool.superseded() => return Ok(None),
     };
+
     match span.finish(result) {
         Ok(response) => Ok(Some(response)),
         Err(CallError::Rejected { problem, .. }) if problem.code == ProblemCode::Overloaded => {
@@ -83,14 +83,13 @@ pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
 
 /// Returns the part of a shard's table that the search covers at the replica `target`.
 pub(super) fn table_scope(batch: &ShardBatch, shard: &ShardSearch, target: &ShardTarget) -> TableScope {
-    TableScope {
-        schema: batch.table_at(shard, target).schema().to_owned(),
-        namespaces: match &shard.search_scope {
-            SearchScope::All => NamespaceScope::All,
-            SearchScope::Prefix(prefix) => NamespaceScope::Prefix(prefix.clone()),
-            SearchScope::Namespaces(names) => NamespaceScope::List(names.iter().map(ToString::to_string).collect()),
-        },
-    }
+    let namespaces = match &shard.search_scope {
+        SearchScope::All => NamespaceScope::All,
+        SearchScope::Prefix(prefix) => NamespaceScope::Prefix(prefix.clone()),
+        SearchScope::Namespaces(names) => NamespaceScope::List(names.iter().map(ToString::to_string).collect()),
+    };
+
+    TableScope { schema: batch.table_at(shard, target).schema().to_owned(), namespaces }
 }
 
 /// Returns the cause to report for a table whose index the agent could not use.

@@ -39,7 +39,11 @@ pub(crate) struct AgentCandidates {
 /// If a search may read standbys, the fetch phase requests the candidates from whichever replica it
 /// tries, so that a hedged request also covers a slow agent.
 pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut SearchPlan) -> bool {
-    let by_request = if context.reader.is_primary_only() { batches_per_request(context, plan) } else { Vec::new() };
+    if !context.reader.is_primary_only() {
+        return false;
+    }
+
+    let by_request = batches_per_request(context, plan);
     if by_request.is_empty() {
         return false;
     }
@@ -67,6 +71,7 @@ pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut Searc
         }
         plan.batches[*last].set_candidates(result);
     }
+
     true
 }
 
@@ -130,6 +135,7 @@ pub(super) async fn request_candidates(
         },
         Ranking::Keyword(analyzer, query) => CandidateQuery::Keyword(analyzer.id(), query.clone()),
     };
+
     let response = agent::call(context, "candidates", batches, target, |call| async move {
         let request = CandidateRequest {
             collection: call.collection,
@@ -142,15 +148,16 @@ pub(super) async fn request_candidates(
         };
         context.searcher.agents.candidates(call.url, &request, call.deadline).await
     });
+    let response = response.await?.filter(|response| response.tables.len() == shards.len());
+
     let worker = target.pool.worker_id();
-    Ok(match response.await?.filter(|response| response.tables.len() == shards.len()) {
-        Some(response) => {
-            // Each batch gets a copy.
-            let memory = Arc::new(Reservation::new(response.candidates.memory_bytes() * batches.len())?);
-            AgentCandidates { worker, shards, response: Ok(response), _memory: Some(memory) }
-        }
-        None => AgentCandidates::fallback(worker, FallbackReason::AgentUnavailable),
-    })
+    let Some(response) = response else {
+        return Ok(AgentCandidates::fallback(worker, FallbackReason::AgentUnavailable));
+    };
+
+    // Each batch gets a copy.
+    let memory = Reservation::new(response.candidates.memory_bytes() * batches.len())?;
+    Ok(AgentCandidates { worker, shards, response: Ok(response), _memory: Some(Arc::new(memory)) })
 }
 
 impl ShardBatch {
@@ -175,13 +182,10 @@ impl AgentCandidates {
     pub(super) fn for_shard(&self, shard: ShardId) -> Result<(&ScannedTable, Vec<&Candidate>), FallbackReason> {
         let response = self.response.as_ref().map_err(|cause| *cause)?;
         let position = self.shards.iter().position(|id| *id == shard).ok_or(FallbackReason::IndexUnavailable)?;
-        match &response.tables[position] {
-            Ok(scan) => Ok((
-                scan,
-                response.candidates.iter().filter(|candidate| candidate.table as usize == position).collect(),
-            )),
-            Err(state) => Err(agent::fallback_reason(*state)),
-        }
+        let scan = response.tables[position].as_ref().map_err(|state| agent::fallback_reason(*state))?;
+
+        let candidates = response.candidates.iter().filter(|candidate| candidate.table as usize == position);
+        Ok((scan, candidates.collect()))
     }
 
     /// Returns the last candidate in the agent's order.
@@ -193,6 +197,7 @@ impl AgentCandidates {
     /// agent's bounds are too tight.
     pub(super) fn checked_bound(&self, fetched: &[KnnRow]) -> f64 {
         let Ok(response) = &self.response else { return f64::INFINITY };
+
         let candidates = response.candidates.iter();
         let mut lower_bounds: HashMap<(&str, &str), f64> =
             candidates.map(|candidate| ((&*candidate.namespace, &*candidate.key), candidate.lower_bound)).collect();

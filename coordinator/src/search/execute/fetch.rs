@@ -29,6 +29,9 @@ const MAX_UNLIMITED_FALLBACK_COST_US: f64 = 5_000.0;
 /// only explained.
 static EMPTY_CURSOR: Cursor = Cursor { xmax: 0, in_progress: Vec::new() };
 
+/// The agent's scan of a shard's table, or the cause of a fallback. `None` if the agent was not involved.
+type AgentScan = Option<Result<ScannedTable, FallbackReason>>;
+
 /// The rows that one batch returned.
 pub(crate) struct FetchResult {
     pub(crate) nearest: KnnResult,
@@ -38,9 +41,8 @@ pub(crate) struct FetchResult {
     /// In a keyword search, the agent's last candidate. Every omitted row follows it in the order of
     /// distance, namespace and key.
     pub(super) last_candidate: Option<Candidate>,
-    /// For each shard, the agent's scan or the cause of a fallback. `None` if the agent was not
-    /// involved.
-    pub(crate) scans: Vec<Option<Result<ScannedTable, FallbackReason>>>,
+    /// One entry for each shard.
+    pub(crate) scans: Vec<AgentScan>,
     /// The candidates, if the search is to be explained.
     pub(crate) candidates: Option<AgentCandidates>,
     pub(crate) started: Instant,
@@ -65,25 +67,10 @@ pub(super) async fn fetch(context: &SearchContext<'_>, plan: &mut SearchPlan) {
         }))
     });
     let results = join_all(fetches.collect::<Vec<_>>()).instrument(traces::phase("fetch")).await;
-    for (batch, (target, result)) in plan.batches.iter_mut().filter(|batch| batch.is_pending).zip(results) {
-        batch.is_pending = false;
-        batch.candidates = None;
-        // The search keeps the earlier round's rows, and its response is marked as incomplete.
-        if batch.has_approximate_result() && result.as_ref().is_err_and(is_timeout) {
-            batch.shards.iter_mut().for_each(|shard| shard.fallback_timed_out = true);
-            continue;
-        }
-        for (shard, scan) in batch.shards.iter_mut().zip(result.iter().flat_map(|fetched| &fetched.scans)) {
-            shard.fallback = shard.fallback.or(scan.as_ref().and_then(|scan| scan.as_ref().err().copied()));
-        }
-        match batch.shards.as_mut_slice() {
-            [only] => only.target = target,
-            shards if result.is_ok() => shards.iter_mut().for_each(|shard| shard.target.pool = target.pool.clone()),
-            // `target` may have followed the first shard to another group. Another shard's table on
-            // that group would be the incomplete copy of a move.
-            _ => {}
-        }
-        batch.result = Some(result);
+
+    let pending = plan.batches.iter_mut().filter(|batch| batch.is_pending);
+    for (batch, (target, result)) in pending.zip(results) {
+        batch.store_result(target, result);
     }
 }
 
@@ -94,16 +81,9 @@ pub(super) async fn read_batch<T, F: Future<Output = Result<ReadOutput<T>, Shard
     batch: &ShardBatch,
     read: impl Fn(ShardTarget, LsnTracking, Instant) -> F,
 ) -> (ShardTarget, Result<T, ShardError>) {
-    let now = Instant::now();
+    let deadline = batch_deadline(context, batch);
     let is_multi_shard = batch.shards.len() > 1;
-    let remaining = context.deadline.saturating_duration_since(now);
-    let deadline = match context.search.partial.allow {
-        // This leaves time to read the tables one by one if one of them is locked.
-        true if is_multi_shard => now + remaining / 2,
-        false if !batch.has_approximate_result() => context.deadline,
-        // This leaves time to respond without the result.
-        true | false => now + remaining * 3 / 4,
-    };
+
     let read = &read;
     let read = |target: ShardTarget, lsn_tracking| async move {
         let pool = target.pool.clone();
@@ -111,14 +91,33 @@ pub(super) async fn read_batch<T, F: Future<Output = Result<ReadOutput<T>, Shard
         if is_multi_shard && target.route.schema != batch.lead_target().route.schema {
             return Err(stale_batch());
         }
+
         // A failover must also end the waits for the agent and for a fallback permit.
         match unless_superseded(&pool, read(target, lsn_tracking, deadline)).await {
             Err(ShardError::Stale { .. }) if is_multi_shard => Err(stale_batch()),
             result => result,
         }
     };
+
     let preference = if batch.result.is_some() { ReplicaPreference::Previous } else { ReplicaPreference::Any };
     context.reader.read(batch.lead_target(), preference, deadline, read).await
+}
+
+/// Returns the deadline for one read of a batch.
+fn batch_deadline(context: &SearchContext<'_>, batch: &ShardBatch) -> Instant {
+    let now = Instant::now();
+    let remaining = context.deadline.saturating_duration_since(now);
+    let allows_partial = context.search.partial.allow;
+
+    if allows_partial && batch.shards.len() > 1 {
+        // This leaves time to read the tables one by one if one of them is locked.
+        now + remaining / 2
+    } else if allows_partial || batch.has_approximate_result() {
+        // This leaves time to respond without the result.
+        now + remaining * 3 / 4
+    } else {
+        context.deadline
+    }
 }
 
 /// Reads a batch from one replica.
@@ -132,55 +131,40 @@ async fn fetch_from_replica(
 ) -> Result<ReadOutput<FetchResult>, ShardError> {
     let started = Instant::now();
     let pool = &target.pool;
-    let mut candidates = match &batch.candidates {
-        _ if !batch.shards.iter().any(ShardSearch::uses_agent_index) => None,
-        Some(prefetched)
-            if prefetched.worker == pool.worker_id() && target.route.schema == batch.lead_target().route.schema =>
-        {
-            Some(Cow::Borrowed(prefetched))
-        }
-        _ => Some(Cow::Owned(Box::pin(candidates::request_candidates(context, plan, &[batch], target)).await?)),
+
+    let mut candidates = if !batch.shards.iter().any(ShardSearch::uses_agent_index) {
+        None
+    } else if let Some(prefetched) = batch.candidates_at(target) {
+        Some(Cow::Borrowed(prefetched))
+    } else {
+        let requested = Box::pin(candidates::request_candidates(context, plan, &[batch], target)).await?;
+        Some(Cow::Owned(requested))
     };
+
+    // A second pass uses no index, so it returns.
     loop {
         let (knn_batch, scans) = build_knn_batch(context, plan, batch, target, candidates.as_deref());
-        let nearest = async {
+        let query = async {
             let sent_at = Instant::now();
-            Ok((knn::nearest(pool, &knn_batch, lsn_tracking, deadline).await?, sent_at))
+            let output = knn::nearest(pool, &knn_batch, lsn_tracking, deadline).await?;
+            Ok((output, sent_at))
         };
+
         let span = batch.sql_span("fetch", target);
-        let (output, sent_at) =
-            span.finish(limit_fallback(pool, large_fallback(batch, &scans), deadline, nearest).await)?;
+        let result = limit_fallback(pool, large_fallback(batch, &scans), deadline, query).await;
+        let (output, sent_at) = span.finish(result)?;
         let Some(output) = output else {
             // The server has restarted since the agent built its indexes.
-            candidates =
-                Some(Cow::Owned(AgentCandidates::fallback(pool.worker_id(), FallbackReason::IndexUnavailable)));
+            let fallback = AgentCandidates::fallback(pool.worker_id(), FallbackReason::IndexUnavailable);
+            candidates = Some(Cow::Owned(fallback));
             continue;
         };
+
         if !context.search.is_background {
             pool.record_search(sent_at.elapsed().saturating_sub(output.value.queue_time));
         }
 
-        // The response's bound may stem from the tables of another batch.
-        let uses_candidates = scans.iter().flatten().any(Result::is_ok);
-        return output.and_then(|nearest| {
-            Ok(FetchResult {
-                bound: candidates
-                    .as_deref()
-                    .filter(|_| uses_candidates)
-                    .map_or(f64::INFINITY, |candidates| candidates.checked_bound(&nearest.rows))
-                    .min(nearest.tail_bound),
-                last_candidate: candidates
-                    .as_deref()
-                    .filter(|_| context.is_keyword())
-                    .and_then(AgentCandidates::last)
-                    .cloned(),
-                nearest,
-                scans,
-                candidates: candidates.filter(|_| context.search.explain).map(Cow::into_owned),
-                started,
-                duration: started.elapsed(),
-            })
-        });
+        return output.and_then(|nearest| Ok(FetchResult::new(context, nearest, scans, candidates, started)));
     }
 }
 
@@ -214,25 +198,16 @@ pub(crate) fn build_knn_batch<'a>(
     batch: &'a ShardBatch,
     target: &'a ShardTarget,
     candidates: Option<&'a AgentCandidates>,
-) -> (KnnBatch<'a>, Vec<Option<Result<ScannedTable, FallbackReason>>>) {
+) -> (KnnBatch<'a>, Vec<AgentScan>) {
+    let mut tables = Vec::with_capacity(batch.shards.len());
+    let mut scans = Vec::with_capacity(batch.shards.len());
+    for shard in &batch.shards {
+        let (access, scan) = table_access(plan, shard, candidates);
+        tables.push(TableRead { table: batch.table_at(shard, target), scope: &shard.search_scope, access });
+        scans.push(scan);
+    }
+
     let search = context.search;
-    let reads = batch.shards.iter().map(|shard| {
-        let exact = KnnAccess::Exact(shard.plan.row_path);
-        let (access, scan) = match (shard.strategy(), candidates) {
-            (SearchStrategy::Exact, _) => (exact, None),
-            (SearchStrategy::Hnsw { ef }, _) => (KnnAccess::Hnsw(ef), None),
-            (SearchStrategy::Vchordrq, _) => (KnnAccess::Vchordrq(plan.params.confidence()), None),
-            (SearchStrategy::AgentIndex { .. }, None) => (KnnAccess::Candidates(Vec::new(), &EMPTY_CURSOR), None),
-            (SearchStrategy::AgentIndex { .. }, Some(candidates)) => {
-                match candidates.for_shard(shard.target.route.shard) {
-                    Ok((scan, rows)) => (KnnAccess::Candidates(rows, &scan.cursor), Some(Ok(scan.clone()))),
-                    Err(cause) => (exact, Some(Err(cause))),
-                }
-            }
-        };
-        (TableRead { table: batch.table_at(shard, target), scope: &shard.search_scope, access }, scan)
-    });
-    let (tables, scans) = reads.unzip();
     let query = KnnQuery {
         ranking: plan.ranking(context),
         exclude: &search.exclude,
@@ -244,32 +219,60 @@ pub(crate) fn build_knn_batch<'a>(
         group_by: search.group_by.as_ref(),
         limit_per_group: plan.params.row_limit_per_group(),
     };
-    let epoch =
-        candidates.and_then(|agent| agent.response.as_ref().ok()).map_or(Epoch::default(), |response| response.epoch);
-    let tail_cutoff = bounds::tail_cutoff(candidates.map_or(f64::INFINITY, AgentCandidates::omitted_bound));
+
+    let response = candidates.and_then(|candidates| candidates.response.as_ref().ok());
+    let epoch = response.map_or(Epoch::default(), |response| response.epoch);
+    let omitted_bound = candidates.map_or(f64::INFINITY, AgentCandidates::omitted_bound);
+    let tail_cutoff = bounds::tail_cutoff(omitted_bound);
+
     (KnnBatch { query, tables, epoch, tail_cutoff, count_tails: search.explain }, scans)
 }
 
+/// Returns the access path for a shard's table, and the agent's scan that it is based on.
+fn table_access<'a>(
+    plan: &SearchPlan,
+    shard: &ShardSearch,
+    candidates: Option<&'a AgentCandidates>,
+) -> (KnnAccess<'a>, AgentScan) {
+    let exact = KnnAccess::Exact(shard.plan.row_path);
+
+    match (shard.strategy(), candidates) {
+        (SearchStrategy::Exact, _) => (exact, None),
+        (SearchStrategy::Hnsw { ef }, _) => (KnnAccess::Hnsw(ef), None),
+        (SearchStrategy::Vchordrq, _) => (KnnAccess::Vchordrq(plan.params.confidence()), None),
+        (SearchStrategy::AgentIndex { .. }, None) => (KnnAccess::Candidates(Vec::new(), &EMPTY_CURSOR), None),
+        (SearchStrategy::AgentIndex { .. }, Some(candidates)) => match candidates.for_shard(shard.target.route.shard) {
+            Ok((scan, rows)) => (KnnAccess::Candidates(rows, &scan.cursor), Some(Ok(scan.clone()))),
+            Err(cause) => (exact, Some(Err(cause))),
+        },
+    }
+}
+
 /// Returns the exact scans that replace indexes, if together they are large.
-fn large_fallback(batch: &ShardBatch, scans: &[Option<Result<ScannedTable, FallbackReason>>]) -> Option<LargeFallback> {
+fn large_fallback(batch: &ShardBatch, scans: &[AgentScan]) -> Option<LargeFallback> {
     let mut cause = None;
     let mut cost_us = 0.0;
     let mut expected_time = Duration::ZERO;
 
     for (shard, scan) in batch.shards.iter().zip(scans) {
-        if let Some(reason) = shard.fallback.or(scan.as_ref().and_then(|scan| scan.as_ref().err().copied())) {
-            cause = Some(reason);
-            // An agent that is down reports no row counts, so an unknown cost counts as large.
-            cost_us += shard.plan.exact_cost_us.unwrap_or(f64::INFINITY);
-            // No retry would help a search whose filter has rejected the candidates, and its scan may be short.
-            // A stale index proposes deleted rows instead.
-            if reason != FallbackReason::TooFewCandidates || shard.has_stale_statistics {
-                expected_time += shard.expected_scan_time();
-            }
+        let Some(reason) = shard.fallback.or(fallback_cause(scan)) else { continue };
+        cause = Some(reason);
+
+        // An agent that is down reports no row counts, so an unknown cost counts as large.
+        cost_us += shard.plan.exact_cost_us.unwrap_or(f64::INFINITY);
+
+        // No retry would help a search whose filter has rejected the candidates, and its scan may be short.
+        // A stale index proposes deleted rows instead.
+        if reason != FallbackReason::TooFewCandidates || shard.has_stale_statistics {
+            expected_time += shard.expected_scan_time();
         }
     }
 
     cause.filter(|_| cost_us > MAX_UNLIMITED_FALLBACK_COST_US).map(|cause| LargeFallback { cause, expected_time })
+}
+
+fn fallback_cause(scan: &AgentScan) -> Option<FallbackReason> {
+    scan.as_ref()?.as_ref().err().copied()
 }
 
 /// Returns true if a read ran out of time or was shed because of load.
@@ -279,7 +282,70 @@ pub(super) fn is_timeout(error: &ShardError) -> bool {
     is_checkout_timeout || (is_shed && !matches!(error, ShardError::Memory(_)))
 }
 
+impl FetchResult {
+    fn new(
+        context: &SearchContext<'_>,
+        nearest: KnnResult,
+        scans: Vec<AgentScan>,
+        candidates: Option<Cow<'_, AgentCandidates>>,
+        started: Instant,
+    ) -> Self {
+        // The response's bound may stem from the tables of another batch.
+        let uses_candidates = scans.iter().flatten().any(Result::is_ok);
+        let used = candidates.as_deref().filter(|_| uses_candidates);
+        let index_bound = used.map_or(f64::INFINITY, |candidates| candidates.checked_bound(&nearest.rows));
+        let bound = index_bound.min(nearest.tail_bound);
+
+        let keyword_candidates = candidates.as_deref().filter(|_| context.is_keyword());
+        let last_candidate = keyword_candidates.and_then(AgentCandidates::last).cloned();
+        let candidates = candidates.filter(|_| context.search.explain).map(Cow::into_owned);
+
+        Self { nearest, bound, last_candidate, scans, candidates, started, duration: started.elapsed() }
+    }
+}
+
 impl ShardBatch {
+    /// Ends the batch's fetch with the `result` of the replica `target`.
+    fn store_result(&mut self, target: ShardTarget, result: Result<FetchResult, ShardError>) {
+        self.is_pending = false;
+        self.candidates = None;
+
+        // The search keeps the earlier round's rows, and its response is marked as incomplete.
+        if self.has_approximate_result() && result.as_ref().is_err_and(is_timeout) {
+            for shard in &mut self.shards {
+                shard.fallback_timed_out = true;
+            }
+            return;
+        }
+
+        if let Ok(fetched) = &result {
+            for (shard, scan) in self.shards.iter_mut().zip(&fetched.scans) {
+                shard.fallback = shard.fallback.or(fallback_cause(scan));
+            }
+        }
+
+        // After a failure, `target` may have followed the first shard to another group. Another shard's
+        // table on that group would be the incomplete copy of a move.
+        if let [only] = self.shards.as_mut_slice() {
+            only.target = target;
+        } else if result.is_ok() {
+            for shard in &mut self.shards {
+                shard.target.pool = target.pool.clone();
+            }
+        }
+
+        self.result = Some(result);
+    }
+
+    /// Returns the result of the candidate phase, if it is valid for the replica `target`.
+    fn candidates_at(&self, target: &ShardTarget) -> Option<&AgentCandidates> {
+        let prefetched = self.candidates.as_ref()?;
+        let is_same_worker = prefetched.worker == target.pool.worker_id();
+        let is_same_schema = target.route.schema == self.lead_target().route.schema;
+
+        (is_same_worker && is_same_schema).then_some(prefetched)
+    }
+
     /// Returns a shard's table at the replica `target`. A single-shard batch follows its shard to a
     /// new schema.
     pub(super) fn table_at<'a>(&'a self, shard: &'a ShardSearch, target: &'a ShardTarget) -> &'a ShardTable {

@@ -86,6 +86,7 @@ pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResul
     let mut plan = traces::phase("plan").in_scope(|| plan::plan(context))?;
     plan::check_capacity(context, &plan)?;
     timer.end(SearchPhase::Plan);
+
     let mut statistics = None;
     if let SearchQuery::Keyword(keyword) = context.query {
         // Boxed, so that the future of a vector search stays small.
@@ -93,15 +94,18 @@ pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResul
         statistics = Some((keyword, collecting.instrument(traces::phase("statistics")).await?));
         timer.end(SearchPhase::Statistics);
     }
+
     let ranking = loop {
         if candidates::get_candidates(context, &mut plan).await {
             timer.end(SearchPhase::Candidates);
         }
+
         fetch::fetch(context, &mut plan).await;
         timer.end(SearchPhase::Fetch);
         if plan.split_failed_batches(context) {
             continue;
         }
+
         respond::check_coverage(context, &mut plan)?;
         memory::offload_next_step().await;
         let ranking = traces::phase("rerank").in_scope(|| rerank::rerank(context, &mut plan));
@@ -110,13 +114,16 @@ pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResul
             break ranking;
         }
     };
+
     let mut memory = Reservation::default();
     let (mut response, expires_at) = respond::respond(context, &plan, &ranking, &timer.phases, &mut memory)?;
     let returned = ranking.hits.get(context.search.offset..).unwrap_or_default();
-    response.explain = context.search.explain.then(|| SearchExplanation {
-        keyword: statistics.map(|(keyword, statistics)| keyword.explain(&statistics)),
-        ..explain::explain_plan(context, &plan, returned, timer.phases)
-    });
+    if context.search.explain {
+        let keyword = statistics.map(|(keyword, statistics)| keyword.explain(&statistics));
+        let explanation = explain::explain_plan(context, &plan, returned, timer.phases);
+        response.explain = Some(SearchExplanation { keyword, ..explanation });
+    }
+
     let groups = returned.iter().map(|hit| plan.row(*hit).group.clone()).collect();
     Ok(ExecutionResult { response, groups, expires_at, plan, _memory: memory })
 }
@@ -145,14 +152,13 @@ impl<'a> PhaseTimer<'a> {
     fn end(&mut self, phase: SearchPhase) {
         let started = std::mem::replace(&mut self.phase_started, Instant::now());
         let duration = self.phase_started - started;
+
         if !self.context.search.is_background {
             let histogram = self.context.searcher.metrics.search_phase_seconds.with_label_values(&[phase.as_str()]);
             histogram.observe(duration.as_secs_f64());
         }
-        self.phases.push(PhaseExplain {
-            phase,
-            started_ms: millis(started - self.context.started),
-            ms: millis(duration),
-        });
+
+        let started_ms = millis(started - self.context.started);
+        self.phases.push(PhaseExplain { phase, started_ms, ms: millis(duration) });
     }
 }

@@ -16,7 +16,7 @@ use atoll_core::search::plan::{
 use atoll_core::search::prefilter::prefilter;
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{Condition, KeywordQuery};
-use atoll_proto::{GroupId, IndexKind, WorkerId};
+use atoll_proto::{GroupId, IndexKind, ShardId, WorkerId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -75,23 +75,26 @@ pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestErr
         .into_iter()
         .map(|(route, search_scope)| (scope.shard_target(&searcher.workers, route), search_scope))
         .collect();
-    let params =
-        search.params(reader.is_primary_only() && targets.iter().any(|(target, _)| target.pool.is_overloaded()));
-    let prefilter = search.filter.as_deref().map(prefilter);
-    let estimator = searcher.samples.estimator(search.filter.as_deref(), scope.grant.namespaces());
 
+    let is_overloaded = reader.is_primary_only() && targets.iter().any(|(target, _)| target.pool.is_overloaded());
+    let params = search.params(is_overloaded);
+    let prefilter = search.filter.as_deref().map(prefilter);
     let keyword_query = match context.query {
         SearchQuery::Vector(_) => None,
         SearchQuery::Keyword(keyword) => Some(keyword.weighted(&keyword.empty_statistics())),
     };
     let mut plan = SearchPlan { params, prefilter, keyword_query, neighbours: 0, round: 1, batches: Vec::new() };
-    let (shard_count, mut open_batches) = (targets.len(), BTreeMap::<GroupId, usize>::new());
+
+    let estimator = searcher.samples.estimator(search.filter.as_deref(), scope.grant.namespaces());
+    let shard_count = targets.len();
+    let mut open_batches = BTreeMap::new();
     for (target, search_scope) in targets {
         let input = shard_input(context, &estimator, &target, &search_scope, shard_count);
         let shard_plan = plan_shard(&params, &input);
         if let SearchStrategy::AgentIndex { neighbours } = shard_plan.strategy {
             plan.neighbours = plan.neighbours.max(neighbours);
         }
+
         let shard = ShardSearch {
             target,
             search_scope,
@@ -101,19 +104,29 @@ pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestErr
             fallback_timed_out: false,
             has_stale_statistics: false,
         };
-        let group = shard.target.route.group;
-        let is_batched = can_share_round_trip(context, &shard);
-        match open_batches.get(&group).map(|position| &mut plan.batches[*position]) {
-            Some(batch) if is_batched && batch.shards.len() < MAX_BATCH_TABLES => batch.shards.push(shard),
-            _ => {
-                if is_batched {
-                    open_batches.insert(group, plan.batches.len());
-                }
-                plan.batches.push(ShardBatch::new(shard));
-            }
+        if can_share_round_trip(context, &shard) {
+            add_to_shared_batch(&mut plan.batches, &mut open_batches, shard);
+        } else {
+            plan.batches.push(ShardBatch::new(shard));
         }
     }
+
     Ok(plan)
+}
+
+/// Adds a shard to its group's open batch, or opens a new one if that is missing or full.
+/// `open_batches` holds positions in `batches`.
+fn add_to_shared_batch(batches: &mut Vec<ShardBatch>, open_batches: &mut BTreeMap<GroupId, usize>, shard: ShardSearch) {
+    let group = shard.target.route.group;
+    if let Some(&position) = open_batches.get(&group)
+        && batches[position].shards.len() < MAX_BATCH_TABLES
+    {
+        batches[position].shards.push(shard);
+        return;
+    }
+
+    open_batches.insert(group, batches.len());
+    batches.push(ShardBatch::new(shard));
 }
 
 /// Rejects a search that cannot finish in time, given the primaries' queues.
@@ -122,15 +135,15 @@ pub(super) fn check_capacity(context: &SearchContext<'_>, plan: &SearchPlan) -> 
     if !context.reader.is_primary_only() || context.search.partial.allow {
         return Ok(());
     }
+
     let mut round_trips: BTreeMap<WorkerId, (&WorkerPool, usize)> = BTreeMap::new();
     for pool in plan.batches.iter().map(|batch| &batch.lead_target().pool) {
-        round_trips.entry(pool.worker_id()).or_insert((pool, 0)).1 += 1;
+        let (_, count) = round_trips.entry(pool.worker_id()).or_insert((pool, 0));
+        *count += 1;
     }
-    if round_trips.into_values().all(|(pool, count)| pool.has_capacity(count, context.deadline)) {
-        Ok(())
-    } else {
-        Err(RequestError::Overloaded)
-    }
+
+    let has_capacity = round_trips.into_values().all(|(pool, count)| pool.has_capacity(count, context.deadline));
+    if has_capacity { Ok(()) } else { Err(RequestError::Overloaded) }
 }
 
 /// Collects the planner's input for one shard: usable index, row counts and filter selectivity.
@@ -145,18 +158,8 @@ fn shard_input(
     let statistics = &searcher.statistics;
     let shard = scope.table_shard(&target.route);
     let counted_rows = statistics.rows(shard, &scope.name, None);
-    // A resharding job indexes its large copies before the cutover, but they are counted only after
-    // it. On a small copy without an index, the HNSW statement sorts the rows, which is correct too.
-    let is_uncounted_copy = counted_rows.is_none()
-        && shard.is_some_and(|shard| scope.routing.catalog.layout.resharded.contains_key(&shard));
-    let is_indexed = || is_uncounted_copy || statistics.has_hnsw_index(shard, &scope.name);
-    let index = match scope.collection.settings.index.kind {
-        _ if context.is_keyword() => UsableIndex::Text,
-        IndexKind::Quantized => UsableIndex::Quantized,
-        IndexKind::Hnsw if is_indexed() => UsableIndex::Hnsw,
-        IndexKind::Vchordrq if is_indexed() => UsableIndex::Vchordrq,
-        IndexKind::Hnsw | IndexKind::Vchordrq | IndexKind::None => UsableIndex::None,
-    };
+    let index = usable_index(context, shard, counted_rows.is_some());
+
     let (kind, mut rows) = match search_scope {
         SearchScope::Namespaces(names) => {
             let kind = if names.len() == 1 { ScopeKind::One } else { ScopeKind::List };
@@ -175,19 +178,44 @@ fn shard_input(
         .filter(|rows| needs_sample && *rows > MIN_SAMPLED_ROWS)
         .and_then(|_| estimator.estimate(scope, target, table_rows));
     let sample = sample.filter(|sample| !sample.is_empty());
+
     let in_scope = |name: &str| {
         search_scope.contains(name) && search.exclude.binary_search_by(|excluded| excluded.as_str().cmp(name)).is_err()
     };
     if let Some(sample) = sample.as_ref().filter(|_| is_partial_range) {
         rows = Some((sample.scope_share(in_scope) * table_rows as f64) as u64);
     }
+
     let filter = search.filter.as_ref().map(|_| {
         let sample = sample.filter(|sample| sample.evaluated_rows() > 0);
         let selectivity = sample
             .map(|sample| Selectivity { matching: sample.matching_share(in_scope), indexed: sample.indexed_share() });
         FilterInput { selectivity }
     });
+
     ShardInput { index, scope: kind, rows, table_rows, filter, shard_count }
+}
+
+/// Returns the index that can serve the search in a shard's table. `is_counted` is true if the
+/// table's row count is known.
+fn usable_index(context: &SearchContext<'_>, shard: Option<ShardId>, is_counted: bool) -> UsableIndex {
+    if context.is_keyword() {
+        return UsableIndex::Text;
+    }
+
+    // A resharding job indexes its large copies before the cutover, but they are counted only after
+    // it. On a small copy without an index, the HNSW statement sorts the rows, which is correct too.
+    let scope = context.scope;
+    let is_resharded = |shard: ShardId| scope.routing.catalog.layout.resharded.contains_key(&shard);
+    let is_uncounted_copy = !is_counted && shard.is_some_and(is_resharded);
+    let is_indexed = || is_uncounted_copy || context.searcher.statistics.has_hnsw_index(shard, &scope.name);
+
+    match scope.collection.settings.index.kind {
+        IndexKind::Quantized => UsableIndex::Quantized,
+        IndexKind::Hnsw if is_indexed() => UsableIndex::Hnsw,
+        IndexKind::Vchordrq if is_indexed() => UsableIndex::Vchordrq,
+        IndexKind::Hnsw | IndexKind::Vchordrq | IndexKind::None => UsableIndex::None,
+    }
 }
 
 fn can_share_round_trip(context: &SearchContext<'_>, shard: &ShardSearch) -> bool {
@@ -196,11 +224,14 @@ fn can_share_round_trip(context: &SearchContext<'_>, shard: &ShardSearch) -> boo
         SearchStrategy::Exact => shard.plan.exact_cost_us.is_some_and(|cost| cost <= MAX_BATCHED_EXACT_COST_US),
         SearchStrategy::Hnsw { .. } | SearchStrategy::Vchordrq => false,
     };
-    // A background search batches even its long exact scans, to use few connections. A moving shard
-    // gets its own batch, so that it can be followed to its new group.
-    (is_short || context.search.is_background && shard.plan.strategy == SearchStrategy::Exact)
-        && !context.scope.routing.is_moving(shard.target.route.shard)
-        && !context.reader.is_routing_stale()
+    // A background search batches even its long exact scans, to use few connections.
+    let is_background_scan = context.search.is_background && shard.plan.strategy == SearchStrategy::Exact;
+    if !is_short && !is_background_scan {
+        return false;
+    }
+
+    // A moving shard gets its own batch, so that it can be followed to its new group.
+    !context.scope.routing.is_moving(shard.target.route.shard) && !context.reader.is_routing_stale()
 }
 
 impl SearchPlan {
@@ -221,31 +252,29 @@ impl SearchPlan {
 
     /// Returns a row of the last fetch.
     pub(super) fn row(&self, reference: RowRef) -> &KnnRow {
-        &self.batches[reference.batch].fetched().expect("only fetched rows are referenced").nearest.rows[reference.row]
+        let fetched = self.batches[reference.batch].fetched().expect("only fetched rows are referenced");
+        &fetched.nearest.rows[reference.row]
     }
 
     /// Splits each batch whose failure may be due to a single table into one batch per shard, so
     /// that a moved shard is followed and the others succeed. Returns true if any batch was split.
     pub(super) fn split_failed_batches(&mut self, context: &SearchContext<'_>) -> bool {
-        let should_split = |batch: &mut ShardBatch| {
-            batch.shards.len() > 1
-                && match &batch.result {
-                    Some(Err(
-                        ShardError::StaleBatch { .. }
-                        | ShardError::PermissionDenied { .. }
-                        | ShardError::Rejected { .. },
-                    )) => true,
-                    // One locked table stalls the whole round trip.
-                    Some(Err(
-                        ShardError::DeadlineExceeded { .. }
-                        | ShardError::StatementTimeout { .. }
-                        | ShardError::IndexUnavailable { .. },
-                    )) => context.search.partial.allow,
-                    _ => false,
-                }
+        let is_due_to_one_table = |batch: &ShardBatch| match &batch.result {
+            Some(Err(
+                ShardError::StaleBatch { .. } | ShardError::PermissionDenied { .. } | ShardError::Rejected { .. },
+            )) => true,
+            // One locked table stalls the whole round trip.
+            Some(Err(
+                ShardError::DeadlineExceeded { .. }
+                | ShardError::StatementTimeout { .. }
+                | ShardError::IndexUnavailable { .. },
+            )) => context.search.partial.allow,
+            _ => false,
         };
-        let singles: Vec<ShardBatch> =
-            self.batches.extract_if(.., should_split).flat_map(|batch| batch.shards).map(ShardBatch::new).collect();
+
+        let failed = self.batches.extract_if(.., |batch| batch.shards.len() > 1 && is_due_to_one_table(batch));
+        let singles: Vec<ShardBatch> = failed.flat_map(|batch| batch.shards).map(ShardBatch::new).collect();
+
         let did_split = !singles.is_empty();
         self.batches.extend(singles);
         did_split

@@ -10,7 +10,7 @@
 use super::{RowRef, SearchContext, SearchPlan, ShardBatch};
 use crate::postgres::sql::knn::KnnRow;
 use atoll_core::search::bounds::{self, IncompleteRound};
-use atoll_core::search::merge::{MergeCandidate, merge};
+use atoll_core::search::merge::{MergeCandidate, MergeLimits, MergeResult, merge};
 use atoll_core::search::plan::SearchStrategy;
 use atoll_proto::Metric;
 use atoll_proto::api::explain::FallbackReason;
@@ -37,30 +37,15 @@ pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Opti
     // The inner product's score is the negated distance, like a keyword search's.
     let metric = if context.is_keyword() { Metric::Dot } else { context.scope.collection.settings.metric };
     let limits = context.search.merge_limits(metric);
+
     let rows = plan.batches.iter().enumerate().flat_map(|(batch, result)| {
         let rows = result.fetched().into_iter().flat_map(|fetched| &fetched.nearest.rows);
         rows.enumerate().map(move |(number, row)| RankedRow { row, reference: RowRef { batch, row: number } })
     });
     let merged = merge(rows.collect(), limits);
 
-    // An `hnsw` or `vchordrq` scan never shares a batch, so the first shard's strategy is enough.
-    let is_incomplete = |batch: &ShardBatch| match (batch.fetched(), batch.shards[0].strategy()) {
-        (None, _) => false,
-        (Some(_), _) if batch.shards[0].fallback_timed_out => false,
-        // These scans have no bound. If one yields fewer than `k` matches, others may lie beyond the
-        // rows that it examined.
-        (Some(fetched), SearchStrategy::Hnsw { .. } | SearchStrategy::Vchordrq) => {
-            let rows = &fetched.nearest.rows;
-            let farthest = || rows.iter().map(|row| row.distance).fold(f64::NEG_INFINITY, f64::max);
-            rows.len() < limits.k || (limits.per_group.is_some() && !bounds::is_complete(&merged, limits, farthest()))
-        }
-        (Some(fetched), SearchStrategy::Exact | SearchStrategy::AgentIndex { .. }) => {
-            let is_before_omitted_rows = |last| bounds::ends_at_or_before(&merged, limits, last);
-            !bounds::is_complete(&merged, limits, fetched.bound)
-                && !fetched.last_candidate.as_ref().is_some_and(is_before_omitted_rows)
-        }
-    };
-    let incomplete: Vec<usize> = (0..plan.batches.len()).filter(|batch| is_incomplete(&plan.batches[*batch])).collect();
+    let incomplete: Vec<usize> =
+        (0..plan.batches.len()).filter(|batch| is_incomplete(&plan.batches[*batch], &merged, limits)).collect();
     if incomplete.is_empty() {
         let hits = merged.hits.iter().map(|hit| hit.reference).collect();
         return Some(HitRanking { hits, cut_by_score: merged.cut_by_score });
@@ -68,16 +53,55 @@ pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Opti
 
     let batches = || incomplete.iter().map(|batch| &plan.batches[*batch]);
     let bound = batches().filter_map(ShardBatch::fetched).map(|fetched| fetched.bound).fold(f64::INFINITY, f64::min);
+    let proven_hits = merged.hits.iter().filter(|hit| hit.row.distance < bound).count();
     let neighbours = bounds::widen(IncompleteRound {
         number: plan.round,
         neighbours: plan.neighbours,
-        proven_share: merged.hits.iter().filter(|hit| hit.row.distance < bound).count() as f64 / limits.k as f64,
+        proven_share: proven_hits as f64 / limits.k as f64,
         exact_cost_us: batches().flat_map(|batch| &batch.shards).map(|shard| shard.plan.exact_cost_us).sum(),
     });
-    (plan.round, plan.neighbours) = (plan.round + 1, neighbours.unwrap_or(plan.neighbours));
-    for batch in incomplete {
-        plan.batches[batch].is_pending = true;
-        for shard in &mut plan.batches[batch].shards {
+
+    prepare_next_round(plan, &incomplete, neighbours);
+    None
+}
+
+/// Returns true if a row that the batch did not return could change the `merged` hits.
+fn is_incomplete(batch: &ShardBatch, merged: &MergeResult<RankedRow<'_>>, limits: MergeLimits) -> bool {
+    let Some(fetched) = batch.fetched() else { return false };
+
+    // An `hnsw` or `vchordrq` scan never shares a batch, so the first shard's strategy is enough.
+    let shard = &batch.shards[0];
+    if shard.fallback_timed_out {
+        return false;
+    }
+
+    match shard.strategy() {
+        // These scans have no bound. If one yields fewer than `k` matches, others may lie beyond the
+        // rows that it examined.
+        SearchStrategy::Hnsw { .. } | SearchStrategy::Vchordrq => {
+            let rows = &fetched.nearest.rows;
+            let farthest = || rows.iter().map(|row| row.distance).fold(f64::NEG_INFINITY, f64::max);
+            rows.len() < limits.k || (limits.per_group.is_some() && !bounds::is_complete(merged, limits, farthest()))
+        }
+        SearchStrategy::Exact | SearchStrategy::AgentIndex { .. } => {
+            let is_before_omitted_rows = |last| bounds::ends_at_or_before(merged, limits, last);
+            !bounds::is_complete(merged, limits, fetched.bound)
+                && !fetched.last_candidate.as_ref().is_some_and(is_before_omitted_rows)
+        }
+    }
+}
+
+/// Marks the batches at the positions `incomplete` as pending. If `neighbours` is `None`, exact scans
+/// replace their agents' indexes.
+fn prepare_next_round(plan: &mut SearchPlan, incomplete: &[usize], neighbours: Option<u32>) {
+    plan.round += 1;
+    plan.neighbours = neighbours.unwrap_or(plan.neighbours);
+
+    for position in incomplete {
+        let batch = &mut plan.batches[*position];
+        batch.is_pending = true;
+
+        for shard in &mut batch.shards {
             let keeps_strategy = match shard.strategy() {
                 SearchStrategy::Exact => true,
                 SearchStrategy::AgentIndex { .. } => neighbours.is_some(),
@@ -88,7 +112,6 @@ pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Opti
             }
         }
     }
-    None
 }
 
 impl MergeCandidate for RankedRow<'_> {

@@ -35,6 +35,7 @@ pub(super) fn check_coverage(context: &SearchContext<'_>, plan: &mut SearchPlan)
     if !is_resharded && context.search.partial.accepts(total - failures.len(), total) {
         return Ok(());
     }
+
     match plan.batches.iter_mut().find_map(|batch| batch.result.take()?.err()) {
         Some(cause) => Err(RequestError::ShardsFailed { failures, total, cause: Box::new(cause) }),
         None => Ok(()),
@@ -50,6 +51,7 @@ pub(super) fn respond(
     memory: &mut Reservation,
 ) -> Result<(SearchResponse, Option<SystemTime>), RequestError> {
     let SearchContext { scope, search, .. } = context;
+
     let mut hits = Vec::with_capacity(ranking.hits.len());
     let mut expires_at = None;
     for reference in &ranking.hits {
@@ -57,24 +59,28 @@ pub(super) fn respond(
         let target = &plan.batches[reference.batch].shards[row.table].target;
         let decoded = row.to_hit(target.pool.worker(), &scope.collection.settings, context.is_keyword());
         let (hit, expires) = decoded.map_err(|error| target.read_error(error))?;
+
         memory.grow(hit.memory_bytes())?;
         hits.push(hit);
         expires_at = expires_at.into_iter().chain(expires).min();
     }
+
     // The skipped hits count toward `expires_at`, because the expiry of one shifts the others.
     hits.drain(..search.offset.min(hits.len()));
     record_metrics(context, plan);
 
     let failures = shard_failures(plan);
+    let failed = failures.len() as u32;
     let total = plan.shards().count() as u32;
+
     let has_all_matches = failures.is_empty() && !plan.shards().any(|shard| shard.fallback_timed_out);
     let complete = has_all_matches && !plan.shards().any(|shard| shard.has_stale_statistics);
     let short_reason = short_reason(hits.len(), search.k, has_all_matches, ranking.cut_by_score);
-    let failed = failures.len() as u32;
-    let total_ms_of = |selected: &[SearchPhase]| {
-        phases.iter().filter(|timing| selected.contains(&timing.phase)).map(|timing| timing.ms).sum()
+
+    let cache = match search.cache {
+        CachePolicy::Use => "miss",
+        CachePolicy::Bypass => "bypass",
     };
-    let slowest = plan.batches.iter().filter_map(|batch| Some(batch.fetched()?.duration)).max().unwrap_or_default();
     let response = SearchResponse {
         hits,
         complete,
@@ -82,29 +88,40 @@ pub(super) fn respond(
         coverage: SearchCoverage { shards: ShardCoverage { total, ok: total - failed, failed }, failures },
         plan: summarize(plan),
         catalog_version: scope.routing.version,
-        cache: match search.cache {
-            CachePolicy::Use => "miss".to_owned(),
-            CachePolicy::Bypass => "bypass".to_owned(),
-        },
+        cache: cache.to_owned(),
         session: None,
-        timings: SearchTimings {
-            total_ms: millis_since(context.started),
-            fanout_ms: total_ms_of(&[SearchPhase::Statistics, SearchPhase::Candidates, SearchPhase::Fetch]),
-            slowest_shard_ms: millis(slowest),
-            merge_ms: total_ms_of(&[SearchPhase::Rerank]),
-        },
+        timings: timings(context, plan, phases),
         explain: None,
     };
+
     Ok((response, expires_at))
+}
+
+fn timings(context: &SearchContext<'_>, plan: &SearchPlan, phases: &[PhaseExplain]) -> SearchTimings {
+    let total_ms_of = |selected: &[SearchPhase]| {
+        phases.iter().filter(|timing| selected.contains(&timing.phase)).map(|timing| timing.ms).sum()
+    };
+    let slowest = plan.batches.iter().filter_map(|batch| Some(batch.fetched()?.duration)).max().unwrap_or_default();
+
+    SearchTimings {
+        total_ms: millis_since(context.started),
+        fanout_ms: total_ms_of(&[SearchPhase::Statistics, SearchPhase::Candidates, SearchPhase::Fetch]),
+        slowest_shard_ms: millis(slowest),
+        merge_ms: total_ms_of(&[SearchPhase::Rerank]),
+    }
 }
 
 /// Returns the reason why a search has fewer than `k` hits, or `None` if it has `k`.
 pub(crate) fn short_reason(hits: usize, k: usize, complete: bool, cut_by_score: bool) -> Option<ShortReason> {
-    (hits < k).then_some(match (complete, cut_by_score) {
-        (false, _) => ShortReason::Deadline,
-        (true, true) => ShortReason::MinScore,
-        (true, false) => ShortReason::FewerMatches,
-    })
+    if hits >= k {
+        None
+    } else if !complete {
+        Some(ShortReason::Deadline)
+    } else if cut_by_score {
+        Some(ShortReason::MinScore)
+    } else {
+        Some(ShortReason::FewerMatches)
+    }
 }
 
 /// Summarizes a plan: the shards by strategy, the fetched rows and the largest `ef`. Failed shards
@@ -113,10 +130,12 @@ pub(crate) fn summarize(plan: &SearchPlan) -> PlanSummary {
     let mut strategies = StrategyCounts::default();
     let mut ef = None;
     let mut candidates = 0;
+
     for batch in plan.batches.iter().filter(|batch| !matches!(batch.result, Some(Err(_)))) {
         candidates += batch.fetched().map_or(0, |fetched| fetched.nearest.rows.len() as u32);
+
         for shard in &batch.shards {
-            *match shard.plan.strategy {
+            let count = match shard.plan.strategy {
                 _ if shard.fallback.is_some() => &mut strategies.exact_fallback,
                 SearchStrategy::Exact => &mut strategies.exact,
                 SearchStrategy::AgentIndex { .. } if shard.input.index == UsableIndex::Text => {
@@ -125,20 +144,27 @@ pub(crate) fn summarize(plan: &SearchPlan) -> PlanSummary {
                 SearchStrategy::AgentIndex { .. } => &mut strategies.quantized,
                 SearchStrategy::Hnsw { .. } => &mut strategies.hnsw,
                 SearchStrategy::Vchordrq => &mut strategies.vchordrq,
-            } += 1;
+            };
+            *count += 1;
+
             if let SearchStrategy::Hnsw { ef: used } = shard.plan.strategy {
                 ef = ef.max(Some(used));
             }
         }
     }
+
     let profile = plan.params.profile_used().filter(|_| plan.keyword_query.is_none());
     PlanSummary { profile, ef, overfetch: plan.params.overfetch, candidates, strategies }
 }
 
 fn shard_failures(plan: &SearchPlan) -> Vec<ShardFailure> {
-    let failed = plan.batches.iter().filter_map(|batch| Some((batch, batch.result.as_ref()?.as_ref().err()?)));
-    let mut failures: Vec<ShardFailure> =
-        failed.flat_map(|(batch, error)| batch.shards.iter().map(move |shard| shard.target.failure(error))).collect();
+    let mut failures: Vec<ShardFailure> = Vec::new();
+    for batch in &plan.batches {
+        if let Some(Err(error)) = &batch.result {
+            failures.extend(batch.shards.iter().map(|shard| shard.target.failure(error)));
+        }
+    }
+
     failures.sort_by_key(|failure| failure.shard);
     failures
 }
@@ -150,7 +176,9 @@ fn record_metrics(context: &SearchContext<'_>, plan: &SearchPlan) {
         match &batch.result {
             Some(Ok(_)) if context.search.is_background => {}
             Some(Ok(fetched)) => {
-                metrics.search_tail_rows.inc_by(fetched.nearest.rows.iter().filter(|row| row.is_tail).count() as u64);
+                let tail_rows = fetched.nearest.rows.iter().filter(|row| row.is_tail).count();
+                metrics.search_tail_rows.inc_by(tail_rows as u64);
+
                 for shard in &batch.shards {
                     let labels = [&shard.target.route.shard.to_string(), shard.strategy_name()];
                     metrics.shard_seconds.with_label_values(&labels).observe(fetched.duration.as_secs_f64());

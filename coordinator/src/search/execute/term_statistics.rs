@@ -83,6 +83,7 @@ pub(super) async fn collect(
 ) -> Result<TermStatistics, RequestError> {
     let mut totals = keyword.empty_statistics();
     let needs_count = |batch: &ShardBatch| batch.is_pending && !batch.is_counted;
+
     loop {
         let counts = plan.batches.iter().filter(|batch| needs_count(batch)).map(async |batch| {
             let counter = &BatchCounter { context, batch, keyword };
@@ -90,29 +91,43 @@ pub(super) async fn collect(
             Box::pin(fetch::read_batch(context, batch, count)).await.1
         });
         let results = join_all(counts.map(Box::pin).collect::<Vec<_>>()).await;
+
         for (batch, result) in plan.batches.iter_mut().filter(|batch| needs_count(batch)).zip(results) {
             match result {
                 Ok(statistics) => {
                     totals.add(&statistics.totals);
-                    batch.is_counted = true;
-                    // The later phases skip the agent, so that a hung agent delays a search once.
-                    for (shard, fallback) in batch.shards.iter_mut().zip(statistics.fallbacks) {
-                        shard.fallback = fallback.filter(|_| shard.uses_agent_index());
-                    }
-                    for shard in statistics.stale_shards {
-                        batch.shards[shard].has_stale_statistics = true;
-                    }
+                    batch.mark_counted(statistics);
                 }
-                Err(error) => (batch.result, batch.is_pending) = (Some(Err(error)), false),
+                Err(error) => {
+                    batch.result = Some(Err(error));
+                    batch.is_pending = false;
+                }
             }
         }
+
         if !plan.split_failed_batches(context) {
             break;
         }
     }
+
     respond::check_coverage(context, plan)?;
     plan.keyword_query = Some(keyword.weighted(&totals));
     Ok(totals)
+}
+
+impl ShardBatch {
+    /// Records how each of the batch's shards was counted.
+    fn mark_counted(&mut self, statistics: BatchStatistics) {
+        self.is_counted = true;
+
+        // The later phases skip the agent, so that a hung agent delays a search once.
+        for (shard, fallback) in self.shards.iter_mut().zip(statistics.fallbacks) {
+            shard.fallback = fallback.filter(|_| shard.uses_agent_index());
+        }
+        for shard in statistics.stale_shards {
+            self.shards[shard].has_stale_statistics = true;
+        }
+    }
 }
 
 impl BatchCounter<'_> {
@@ -186,6 +201,7 @@ impl BatchCounter<'_> {
         let response =
             if self.context.search.exact { None } else { self.request(target, &all_shards, None, Vec::new()).await? };
         let Some(response) = response else { return Ok(self.without_indexes(FallbackReason::AgentUnavailable)) };
+
         let tables = response.tables.into_iter().map(|table| table.map_err(agent::fallback_reason));
         Ok(IndexPositions { epoch: response.epoch, tables: tables.collect() })
     }
@@ -229,14 +245,14 @@ impl BatchCounter<'_> {
     ) -> Result<Option<ReadOutput<CountedRows>>, ShardError> {
         let Self { context, batch, keyword } = *self;
         let shards = || batch.shards.iter().zip(&positions.tables);
+
         let tables = shards().map(|(shard, position)| TableCount {
             table: batch.table_at(shard, target),
             scope: &shard.search_scope,
             since: position.as_ref().ok(),
         });
         let exclude = &context.search.exclude;
-        let epoch = positions.epoch;
-        let count_batch = CountBatch { keyword, exclude, tables: tables.collect(), epoch };
+        let count_batch = CountBatch { keyword, exclude, tables: tables.collect(), epoch: positions.epoch };
 
         let cause = shards().find_map(|(shard, position)| {
             let is_large = shard.input.rows.is_none_or(|rows| rows > MAX_UNLIMITED_FALLBACK_ROWS);
@@ -280,6 +296,7 @@ impl BatchCounter<'_> {
         if response.epoch != positions.epoch || pairs.any(|(counted, expected)| !counted.has_reached(expected)) {
             return Ok(IndexCounts::Rewound);
         }
+
         Ok(IndexCounts::Counted(response.totals))
     }
 
@@ -306,6 +323,7 @@ impl BatchCounter<'_> {
             };
             context.searcher.agents.term_statistics(call.url, &request, call.deadline).await
         });
+
         Ok(response.await?.filter(|response| response.tables.len() == shards.len()))
     }
 
