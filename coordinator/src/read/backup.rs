@@ -73,6 +73,7 @@ impl EntryReader {
     ) -> Result<ReadStream<BackupItem>, RequestError> {
         let taken_at = Timestamp::now();
         let started_at = Instant::now();
+
         let snapshots = loop {
             match self.take_snapshots(grant).await? {
                 Ok(snapshots) => break snapshots,
@@ -98,6 +99,7 @@ impl EntryReader {
             within_ms: u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
             catalog: Some(Box::new(catalog.for_backup(has_credentials, taken_at.as_second()))),
         };
+
         let (sender, items) = mpsc::channel(STREAM_CHANNEL_ITEMS);
         let backed_up: Vec<_> =
             snapshots.collections.iter().map(|included| (included.id, included.collection.name.clone())).collect();
@@ -108,10 +110,12 @@ impl EntryReader {
                 // are reading another collection. Report the drop as the cause.
                 let dropped = first_dropped(&routing_watch.borrow().catalog, &backed_up);
                 let error = dropped.map_or(error, RequestError::DroppedDuringBackup);
+
                 // Sending fails only if the client is gone.
                 let _ = sender.send(Err(error)).await;
             }
         }));
+
         Ok(ReadStream { items, producer })
     }
 
@@ -122,28 +126,33 @@ impl EntryReader {
         grant: &NamespaceGrant,
     ) -> Result<Result<BackupSnapshots, (ShardTarget, ShardError)>, RequestError> {
         let routing = self.routing_watch.borrow().clone();
-        let is_active = |state| matches!(state, CollectionState::Active);
-        let names = routing.catalog.collections.iter().filter(|(_, collection)| is_active(collection.state));
+        let active =
+            routing.catalog.collections.iter().filter(|(_, collection)| collection.state == CollectionState::Active);
+
         let mut collections = Vec::new();
         let mut servers = BTreeMap::new();
-        for (id, name) in names.map(|(id, collection)| (*id, &collection.name)) {
+        for (&id, collection) in active {
+            let name = &collection.name;
             let scope = match CollectionScope::resolve(&self.routing_watch, name, grant) {
                 Ok(scope) => scope,
                 // The collection was dropped after it was listed.
                 Err(RequestError::CollectionNotFound(_)) => continue,
                 Err(error) => return Err(error),
             };
+
             let mut tables = Vec::new();
             for route in scope.routes(AccessScope::All)? {
                 let target = scope.shard_target(&self.workers, route);
-                let (_, server_tables) =
-                    servers.entry(target.pool.worker_id()).or_insert_with(|| (target.clone(), Vec::new()));
-                tables.push((target.pool.worker_id(), server_tables.len(), target.clone()));
+                let worker = target.pool.worker_id();
+                let (_, server_tables) = servers.entry(worker).or_insert_with(|| (target.clone(), Vec::new()));
+                tables.push((worker, server_tables.len(), target.clone()));
                 server_tables.push(target.table);
             }
+
             let collection = BackupCollection { name: name.clone(), settings: scope.collection.settings.clone() };
             collections.push(CollectionTables { id, collection, tables });
         }
+
         let pending = servers.into_iter().map(|(worker, (target, tables))| async move {
             let span = worker_span::for_server("snapshot", &target);
             match span.finish(BackupSnapshot::take(target.pool.clone(), tables).await) {
@@ -152,6 +161,7 @@ impl EntryReader {
             }
         });
         let snapshots = try_join_all(pending).await;
+
         Ok(snapshots.map(|snapshots| BackupSnapshots { snapshots: snapshots.into_iter().collect(), collections }))
     }
 }
@@ -172,22 +182,29 @@ impl BackupSnapshots {
         let send_control =
             async |line| sender.send(Ok(BackupItem::Control(line))).await.map_err(|_| RequestError::DeadlineExceeded);
         send_control(BackupControlLine::Backup(header)).await?;
+
         let mut entries = 0;
         for CollectionTables { collection, tables, .. } in self.collections {
             send_control(BackupControlLine::Collection(collection)).await?;
+
             for (worker, table_index, target) in tables {
                 let snapshot = self.snapshots.get_mut(&worker).expect("every table's server has a snapshot");
                 let item = |entry| BackupItem::Entry(Box::new(entry));
-                let result = worker_span::sql("export", &target).finish(snapshot.read(table_index, sender, item).await);
-                entries += result.map_err(|error| target.read_error(error))?.ok_or(RequestError::DeadlineExceeded)?;
+                let span = worker_span::sql("export", &target);
+                let result = span.finish(snapshot.read(table_index, sender, item).await);
+
+                let sent = result.map_err(|error| target.read_error(error))?;
+                entries += sent.ok_or(RequestError::DeadlineExceeded)?;
             }
         }
+
         for snapshot in self.snapshots.into_values() {
             if let Err(error) = snapshot.end().await {
                 // All data has been read, so the backup is still valid.
                 tracing::warn!(error = error_chain(&error), "failed to release a backup snapshot");
             }
         }
+
         send_control(BackupControlLine::End(BackupTrailer { entries })).await
     }
 }

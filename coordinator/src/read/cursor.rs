@@ -29,28 +29,39 @@ impl CursorSigner {
     pub(super) fn sign(&self, list_id: &str, after: &PageCursor) -> String {
         let mut bytes = vec![FORMAT_VERSION];
         bytes.extend(serde_json::json!(after).to_string().into_bytes());
+
         let secret = self.0().into_iter().next().unwrap_or_default();
         let tag = mac(&secret, list_id, &bytes).finalize().into_bytes();
         bytes.extend_from_slice(&tag[..TAG_BYTES]);
+
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
     /// Decodes a cursor. Returns `None` if it is malformed or was not signed for `list_id`.
     pub(super) fn verify(&self, list_id: &str, cursor: &str) -> Option<PageCursor> {
         let bytes = URL_SAFE_NO_PAD.decode(cursor).ok()?;
-        let (body, tag) = bytes.split_at_checked(bytes.len().checked_sub(TAG_BYTES)?)?;
-        self.0().iter().find(|secret| mac(secret, list_id, body).verify_truncated_left(tag).is_ok())?;
-        serde_json::from_slice(body.strip_prefix(&[FORMAT_VERSION])?).ok()
+        let body_len = bytes.len().checked_sub(TAG_BYTES)?;
+        let (body, tag) = bytes.split_at(body_len);
+
+        let is_signed = self.0().iter().any(|secret| mac(secret, list_id, body).verify_truncated_left(tag).is_ok());
+        if !is_signed {
+            return None;
+        }
+
+        let position = body.strip_prefix(&[FORMAT_VERSION])?;
+        serde_json::from_slice(position).ok()
     }
 }
 
 fn mac(secret: &str, list_id: &str, body: &[u8]) -> Hmac<Sha256> {
     let mut mac =
         <Hmac<Sha256> as KeyInit>::new_from_slice(secret.as_bytes()).expect("HMAC accepts keys of any length");
+
     mac.update(b"atoll cursor v1");
     mac.update(&(list_id.len() as u64).to_be_bytes());
     mac.update(list_id.as_bytes());
     mac.update(body);
+
     mac
 }
 

@@ -70,6 +70,7 @@ impl EntryReader {
     ) -> Result<ReadStream<Entry>, RequestError> {
         let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
         scope.authorize(namespace.map_or(AccessScope::All, AccessScope::Namespace))?;
+
         let (sender, items) = mpsc::channel(STREAM_CHANNEL_ITEMS);
         let mut task = ExportTask {
             routing_watch: self.routing_watch.clone(),
@@ -80,12 +81,14 @@ impl EntryReader {
             progress: ExportProgress::default(),
             sender,
         };
+
         let producer = tokio::spawn(traces::inherit(fairness::inherit(async move {
             if let Err(error) = task.run().await {
                 // Sending fails only if the client is gone.
                 let _ = task.sender.send(Err(error)).await;
             }
         })));
+
         Ok(ReadStream { items, producer })
     }
 }
@@ -99,6 +102,7 @@ impl ExportTask {
                 self.scope = self.scope.refresh(&self.routing_watch)?;
                 continue;
             }
+
             let (target, result) = self.export_shard(target).await;
             match result {
                 Ok(Some(_)) => {
@@ -113,12 +117,15 @@ impl ExportTask {
                 Err(error) => return Err(target.read_error(error)),
             }
         }
+
         Ok(())
     }
 
     /// Returns the first unfinished shard of the export's current layout.
     fn next_route(&self) -> Result<Option<ShardRoute>, RequestError> {
-        let routes = self.scope.routes(self.namespace.as_ref().map_or(AccessScope::All, AccessScope::Namespace))?;
+        let access = self.namespace.as_ref().map_or(AccessScope::All, AccessScope::Namespace);
+        let routes = self.scope.routes(access)?;
+
         Ok(routes.iter().find(|route| !self.progress.is_finished(route)).cloned())
     }
 
@@ -129,15 +136,18 @@ impl ExportTask {
         let namespace = namespace.as_ref().map(Namespace::as_str);
         let catalog_version = scope.routing.version;
         let layout_version = scope.routing.layout_version;
+
         let export = |target: ShardTarget| async move {
             target.check_not_superseded(session, catalog_version)?;
             let is_wanted = |entry: &Entry| !progress.covers(layout_version, &entry.namespace, &entry.key);
             let span = worker_span::sql("export", &target);
             span.finish(export::export(&target.pool, &target.table, namespace, is_wanted, sender).await)
         };
+
         // Earlier shards may have taken hours, during which this one may have moved or failed over.
         let target = target.refresh(routing_watch, workers).unwrap_or(target);
         let result = export(target.clone()).await;
+
         // The latest routing table may be stale too. Retrying is safe, because no rows were sent if
         // the table or the primary was missing.
         let deadline = Instant::now() + CUTOVER_WAIT_TIMEOUT;

@@ -48,12 +48,15 @@ impl EntryReader {
             let detail = format!("limit must be 1 to {}, got {}", limits::MAX_PAGE_ENTRIES, request.limit);
             return Err(RequestError::invalid("/limit", detail));
         }
+
         let order = &parse_order(&request.order).map_err(|detail| RequestError::invalid("/order", detail))?;
         let selected = &parse_scope(namespace.as_ref(), namespaces.as_deref(), prefix.as_deref(), *all)?
             .ok_or_else(|| RequestError::invalid("", ONE_SCOPE))?;
+
         let scope = &CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         scope.authorize_search(selected)?;
         let filter = validate_filter(request.filter.as_ref())?;
+
         // A cursor is valid for one combination of collection, namespaces, filter and order. It names
         // no shard, so it survives resharding.
         let list_id =
@@ -62,6 +65,7 @@ impl EntryReader {
             Some(cursor) => Some(self.cursor_signer.verify(&list_id, cursor).ok_or(RequestError::BadCursor)?),
             None => None,
         };
+
         let page = &PageQuery {
             filter: filter.as_ref(),
             order,
@@ -70,12 +74,15 @@ impl EntryReader {
             limit: request.limit + 1,
             include: &request.include,
         };
+
         let attempt = |scope: CollectionScope| async move { self.merge_pages(&scope, selected, page, options).await };
         let reading = read_in_one_layout(&self.routing_watch, scope, options.deadline, attempt);
         let MergedPage { entries, has_more } = reading.instrument(traces::phase("read")).await?;
+
         let next_cursor =
             entries.last().filter(|_| has_more).map(|last| self.cursor_signer.sign(&list_id, &last.position));
-        Ok(EntryPage { entries: entries.into_iter().map(|listed| listed.entry).collect(), next_cursor })
+        let entries = entries.into_iter().map(|listed| listed.entry).collect();
+        Ok(EntryPage { entries, next_cursor })
     }
 
     /// Reads `page` from each shard, and merges the results into fewer than `page.limit` entries.
@@ -94,6 +101,7 @@ impl EntryReader {
             })
             .await
         };
+
         let mut merged = Vec::<ListedEntry>::new();
         let mut page_size = 0;
         let mut memory = Reservation::default();
@@ -101,10 +109,11 @@ impl EntryReader {
             merged.extend(entries.rows);
             memory.absorb(entries.memory);
             if page.order.descending {
-                merged.sort_by(|a, b| b.position.cmp(&a.position))
+                merged.sort_by(|a, b| b.position.cmp(&a.position));
             } else {
-                merged.sort_by(|a, b| a.position.cmp(&b.position))
+                merged.sort_by(|a, b| a.position.cmp(&b.position));
             }
+
             let lengths = merged.iter().map(|listed| listed.entry.value.as_ref().map_or(0, String::len));
             page_size = page_len(lengths.take(page.limit as usize - 1));
             merged.truncate(page_size + 1);
@@ -112,6 +121,7 @@ impl EntryReader {
         })
         .await?;
         memory.hold_until_response();
+
         let has_more = merged.len() > page_size;
         merged.truncate(page_size);
         Ok(MergedPage { entries: merged, has_more })
@@ -130,6 +140,7 @@ impl EntryReader {
         let CountEntriesRequest { namespace, namespaces, prefix, all, filter } = request;
         let selected = parse_scope(namespace.as_ref(), namespaces.as_deref(), prefix.as_deref(), *all)?;
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+
         self.count_entries(&scope, &selected.unwrap_or(SearchScope::All), filter.as_ref(), options).await
     }
 
@@ -143,6 +154,7 @@ impl EntryReader {
         scope.authorize_search(selected)?;
         let filter = validate_filter(filter)?;
         let filter = filter.as_ref();
+
         let attempt = |scope: CollectionScope| async move { self.sum_counts(&scope, selected, filter, options).await };
         let reading = read_in_one_layout(&self.routing_watch, scope, options.deadline, attempt);
         reading.instrument(traces::phase("read")).await
@@ -163,6 +175,7 @@ impl EntryReader {
             })
             .await
         };
+
         let mut total = 0;
         for_each_shard(shards, read, |count| total += count).await?;
         Ok(total)
@@ -194,6 +207,7 @@ async fn for_each_shard<T, F: Future<Output = Result<T, RequestError>>>(
         {
             running.push(read(shard));
         }
+
         let Some(result) = running.next().await else { return Ok(()) };
         merge(result?);
     }
@@ -206,13 +220,16 @@ fn parse_scope(
     prefix: Option<&str>,
     all: Option<bool>,
 ) -> Result<Option<SearchScope>, RequestError> {
-    match (namespace, namespaces.is_some() || prefix.is_some() || all.is_some()) {
-        (None, false) => Ok(None),
-        (Some(namespace), false) => Ok(Some(SearchScope::Namespaces(vec![namespace.clone()]))),
-        (None, true) => namespace_selection::parse(namespaces, prefix, all)
-            .map(Some)
-            .map_err(|error| RequestError::Invalid(vec![error])),
-        (Some(_), true) => Err(RequestError::invalid("/namespace", ONE_SCOPE)),
+    let has_selection = namespaces.is_some() || prefix.is_some() || all.is_some();
+
+    match namespace {
+        Some(_) if has_selection => Err(RequestError::invalid("/namespace", ONE_SCOPE)),
+        Some(namespace) => Ok(Some(SearchScope::Namespaces(vec![namespace.clone()]))),
+        None if has_selection => {
+            let selected = namespace_selection::parse(namespaces, prefix, all);
+            selected.map(Some).map_err(|error| RequestError::Invalid(vec![error]))
+        }
+        None => Ok(None),
     }
 }
 
@@ -223,6 +240,7 @@ fn parse_order(order: &str) -> Result<ListOrder, String> {
         Some((field, "desc")) => (field, true),
         Some(_) | None => return Err("order must end with :asc or :desc".to_owned()),
     };
+
     let field = match field {
         "key" => SortField::Key,
         "created_at" => SortField::CreatedAt,
@@ -230,6 +248,7 @@ fn parse_order(order: &str) -> Result<ListOrder, String> {
         path if path.starts_with("metadata.") => SortField::Metadata(filter::parse_member_path(path)?),
         _ => return Err("order must name key, created_at, updated_at or a path such as metadata.at".to_owned()),
     };
+
     Ok(ListOrder { field, descending })
 }
 
@@ -241,12 +260,17 @@ fn validate_filter(filter: Option<&Filter>) -> Result<Option<filter::Expr>, Requ
 /// that reaches [`limits::MAX_PAGE_VALUE_BYTES`]. The SQL query also returns the entry after that
 /// one, which shows that there is a next page.
 fn page_len(lengths: impl Iterator<Item = usize>) -> usize {
-    let offsets = lengths.scan(0, |sum: &mut usize, length| {
-        let offset = *sum;
-        *sum += length;
-        Some(offset)
-    });
-    offsets.take_while(|offset| *offset < limits::MAX_PAGE_VALUE_BYTES).count()
+    let mut count = 0;
+    let mut bytes = 0;
+    for length in lengths {
+        if bytes >= limits::MAX_PAGE_VALUE_BYTES {
+            break;
+        }
+        count += 1;
+        bytes += length;
+    }
+
+    count
 }
 
 #[cfg(test)]

@@ -95,6 +95,7 @@ impl EntryReader {
             let detail = format!("expected at most {} IDs, got {count}", limits::MAX_BATCH_ENTRIES);
             return Err(RequestError::invalid("/ids", detail));
         }
+
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         let attempt = |scope: CollectionScope| async move { self.get_entries(&scope, request, options).await };
         let reading = read_in_one_layout(&self.routing_watch, &scope, options.deadline, attempt);
@@ -110,10 +111,11 @@ impl EntryReader {
         let mut by_shard: BTreeMap<ShardId, (ShardTarget, Vec<EntryId>)> = BTreeMap::new();
         for id in &request.ids {
             let route = scope.route(&id.namespace, id.key.as_str())?;
-            let shard_request =
+            let (_, ids) =
                 by_shard.entry(route.shard).or_insert_with(|| (scope.shard_target(&self.workers, route), Vec::new()));
-            shard_request.1.push(id.clone());
+            ids.push(id.clone());
         }
+
         let gets = by_shard.into_values().map(|(target, ids)| async move {
             let ids = &ids;
             self.read_shard(scope, &target, options, |target: ShardTarget| async move {
@@ -122,6 +124,7 @@ impl EntryReader {
             .await
         });
         let entries = try_join_all(gets).await?.into_iter().flatten();
+
         let mut found: HashMap<(String, String), Entry> =
             entries.map(|entry| ((entry.namespace.clone(), entry.key.clone()), entry)).collect();
         let requested_ids = request.ids.iter().map(|id| (id.namespace.to_string(), id.key.to_string()));
@@ -143,8 +146,10 @@ impl EntryReader {
     ) -> Result<NamespaceLocation, RequestError> {
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         scope.authorize(AccessScope::Namespace(namespace))?;
+
         let now = Instant::now();
         options.deadline = now + options.deadline.saturating_duration_since(now) * 3 / 4;
+
         let selected = SearchScope::Namespaces(vec![namespace.clone()]);
         let count = match self.count_entries(&scope, &selected, None, &options).await {
             Ok(count) => Some(count),
@@ -153,11 +158,13 @@ impl EntryReader {
                 None
             }
         };
+
         // The count may have waited for a cutover.
         let scope = scope.refresh(&self.routing_watch)?;
         let routes = scope.routes(AccessScope::Namespace(namespace))?;
         let route = routes.first().expect("every namespace has a shard once the shards are placed").clone();
         let shards = routes.iter().filter_map(|route| scope.table_shard(route)).collect();
+
         Ok(NamespaceLocation { route, shards, count })
     }
 
@@ -176,6 +183,7 @@ impl EntryReader {
             let span = worker_span::sql("read", &target);
             span.finish(read(target).await)
         };
+
         let (target, result) =
             self.failover_waiter.read_with_failover(target, options.deadline, &options.wait_permit, read).await;
         result.map_err(|error| target.read_error(error))

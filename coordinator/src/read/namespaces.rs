@@ -34,11 +34,10 @@ impl EntryReader {
             return Err(RequestError::invalid("/limit", format!("limit must be 1 to {}", limits::MAX_PAGE_ENTRIES)));
         }
         if !prefix.is_empty() && Namespace::parse(prefix).is_err() {
-            return Err(RequestError::invalid(
-                "/prefix",
-                "prefix must be at most 256 bytes without control characters",
-            ));
+            let detail = "prefix must be at most 256 bytes without control characters";
+            return Err(RequestError::invalid("/prefix", detail));
         }
+
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         let attempt = |scope: CollectionScope| async move {
             self.namespace_page(&scope, prefix, limit, cursor, with_counts, options).await
@@ -62,6 +61,7 @@ impl EntryReader {
             None => None,
         };
         let after = after.map(|after| after.namespace);
+
         // The extra row shows whether there is a next page.
         let fetch_limit = limit + 1;
         let mut namespaces: Vec<String> = Vec::new();
@@ -72,19 +72,20 @@ impl EntryReader {
             if with_counts && !on_page.is_empty() {
                 counts.extend(self.count_by_namespace(scope, access, on_page, options).await?);
             }
+
             namespaces.extend(found);
             if namespaces.len() >= fetch_limit as usize {
                 break;
             }
         }
+
         let has_more = namespaces.len() > limit as usize;
         namespaces.truncate(limit as usize);
-        let next_cursor = match namespaces.last() {
-            Some(last) if has_more => Some(
-                self.cursor_signer.sign(&list_id, &PageCursor { namespace: last.clone(), ..PageCursor::default() }),
-            ),
-            Some(_) | None => None,
-        };
+        let next_cursor = namespaces.last().filter(|_| has_more).map(|last| {
+            let position = PageCursor { namespace: last.clone(), ..PageCursor::default() };
+            self.cursor_signer.sign(&list_id, &position)
+        });
+
         Ok(NamespacePage { namespaces, counts: with_counts.then_some(counts), next_cursor })
     }
 
@@ -105,9 +106,11 @@ impl EntryReader {
             })
             .await
         });
+
         let mut namespaces: Vec<String> = try_join_all(reads).await?.into_iter().flatten().collect();
         namespaces.sort_unstable();
         namespaces.dedup();
+
         Ok(namespaces)
     }
 
@@ -128,10 +131,12 @@ impl EntryReader {
             .await
         });
         let shard_counts = try_join_all(reads).await?;
+
         let mut counts: BTreeMap<String, u64> = namespaces.iter().map(|name| (name.clone(), 0)).collect();
         for (namespace, count) in shard_counts.into_iter().flatten() {
             *counts.entry(namespace).or_default() += count;
         }
+
         Ok(counts)
     }
 }

@@ -154,6 +154,7 @@ impl RequestError {
         {
             return Some(error);
         }
+
         if let Self::Memory(error) = self { Some(*error) } else { None }
     }
 
@@ -280,6 +281,7 @@ fn fields_problem(code: ProblemCode, summary: String, errors: &[FieldError]) -> 
         [error] => error.detail.clone(),
         _ => summary,
     };
+
     let mut problem = Problem::new(code, detail);
     problem.errors = errors.to_vec();
     problem
@@ -309,11 +311,13 @@ fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -
     };
     let all_reasons_are = |reason: &str| all_reasons_in(&[reason]);
     let any_reason_is = |reason: &str| failures.iter().any(|failure| failure.reason == reason);
+
     let summary = match total {
         // A multi-shard read also has a total of 1, because it stops at the first failure.
         1 => "a shard failed to respond".to_owned(),
         _ => format!("{} of {total} shards failed to respond", failures.len()),
     };
+
     let mut problem = if matches!(cause, ShardError::Rejected { .. } | ShardError::MalformedRow { .. }) {
         Problem::new(ProblemCode::Internal, "a shard failed to execute the request; search the log for the request ID")
     } else if let ShardError::Memory(error) = cause {
@@ -350,6 +354,7 @@ fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -
             format!("{summary}{hint}; see failures, and this coordinator's GET /v1/admin/findings (atoll doctor)"),
         )
     };
+
     problem.failures = failures.to_vec();
     problem
 }
@@ -362,7 +367,10 @@ pub(crate) fn abbreviate_error(error: &impl Display, head_chars: usize, tail_cha
     if chars <= head_chars + tail_chars {
         return text;
     }
-    text.chars().take(head_chars).chain(['…']).chain(text.chars().skip(chars - tail_chars)).collect()
+
+    let head = text.chars().take(head_chars);
+    let tail = text.chars().skip(chars - tail_chars);
+    head.chain(['…']).chain(tail).collect()
 }
 
 #[cfg(test)]

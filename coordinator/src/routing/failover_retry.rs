@@ -78,6 +78,7 @@ impl WaitPermit {
             // If two shard operations race, the loser releases its permit.
             drop(self.0.set(permit));
         }
+
         self.0.get().is_some()
     }
 }
@@ -96,6 +97,7 @@ impl FailoverWaiter {
         let routing = self.routing_watch.borrow();
         let group = routing.catalog.groups.get(&target.route.group);
         let is_moving = matches!(error, ShardError::Stale { .. }) && routing.is_moving(target.route.shard);
+
         group.is_some_and(|group| group.replication.is_some()) && !is_moving
     }
 
@@ -129,30 +131,29 @@ impl FailoverWaiter {
         until: Instant,
         permit: &WaitPermit,
     ) -> Option<ShardTarget> {
-        let group = target.route.group;
-        let generation = target.route.group_generation;
-        if self.outages.record_failure(group, generation, Instant::now()) >= FAILOVER_WAIT_TIMEOUT {
+        let route = &target.route;
+        let outage = self.outages.record_failure(route.group, route.group_generation, Instant::now());
+        if outage >= FAILOVER_WAIT_TIMEOUT || !permit.try_acquire(&self.permits) {
             return None;
         }
+
         let mut routing_watch = self.routing_watch.clone();
-        if !permit.try_acquire(&self.permits) {
-            return None;
-        }
         loop {
             let retry_at = until.min(Instant::now() + PRIMARY_RETRY_DELAY);
-            let changed = timeout_at(retry_at, routing_watch.wait_for(|routing| route_differs(routing, target)))
-                .await
-                .map(|routing| routing.is_ok());
+            let route_change = routing_watch.wait_for(|routing| route_differs(routing, target));
+            let changed = timeout_at(retry_at, route_change).await.map(|routing| routing.is_ok());
             if changed == Ok(false) {
                 // The channel is closed because the coordinator is shutting down.
                 sleep_until(retry_at).await;
             }
+
             // Do not retry the old primary during a failover: it rejects all requests, and may
             // close the connection before its rejection arrives.
             if changed.is_ok() || !self.is_failing_over(target) || Instant::now() >= until {
                 break;
             }
         }
+
         if Instant::now() < until { target.refresh(&self.routing_watch, &self.workers) } else { None }
     }
 
@@ -190,12 +191,14 @@ impl FailoverWaiter {
         read: impl Fn(ShardTarget) -> F,
     ) -> (ShardTarget, Result<T, ShardError>) {
         let now = Instant::now();
+
         // The target may be outdated if another shard operation of this request has waited.
         let latest =
             if self.has_route_changed(target) { target.refresh(&self.routing_watch, &self.workers) } else { None };
         let initial = latest.as_ref().unwrap_or(target);
         let (mut target, mut result) =
             read_with_retry(&self.routing_watch, &self.workers, initial, deadline, &read).await;
+
         while let Err(error) = &result
             && self.indicates_lost_primary(&target, error)
             && self.failover_may_help(&target, error)
@@ -205,6 +208,7 @@ impl FailoverWaiter {
             let Some(latest) = self.wait_for_primary(&target, until, permit).await else { break };
             (target, result) = read_with_retry(&self.routing_watch, &self.workers, &latest, deadline, &read).await;
         }
+
         if result.is_ok() {
             self.record_success(&target);
         }
@@ -219,11 +223,13 @@ impl OutageTracker {
     fn record_failure(&self, group: GroupId, generation: Generation, now: Instant) -> Duration {
         let mut failure_times = self.failure_times.lock();
         self.has_outages.store(true, Ordering::Relaxed);
+
         let (first, last) = failure_times.entry((group, generation)).or_insert((now, now));
         if now.saturating_duration_since(*last) >= FAILOVER_WAIT_TIMEOUT {
             *first = now;
         }
         *last = now;
+
         now.saturating_duration_since(*first)
     }
 
@@ -231,6 +237,7 @@ impl OutageTracker {
         if !self.has_outages.load(Ordering::Relaxed) {
             return;
         }
+
         let mut failure_times = self.failure_times.lock();
         failure_times.retain(|(failed_group, _), _| *failed_group != group);
         self.has_outages.store(!failure_times.is_empty(), Ordering::Relaxed);
@@ -242,6 +249,7 @@ fn route_differs(routing: &RoutingTable, target: &ShardTarget) -> bool {
     let route = &target.route;
     let generation = routing.catalog.groups.get(&route.group).map(|group| group.generation);
     let schema = routing.shard(route.shard).map(|route| &route.schema);
+
     generation != Some(route.group_generation) || schema != Some(&route.schema)
 }
 

@@ -36,6 +36,7 @@ pub(crate) fn describe_error<T: DeserializeOwned>(
         let detail = abbreviate_error(&add_suggestion(&message), HEAD_CHARS, tail_chars);
         return Problem::invalid(error_pointer::<T>(json), detail);
     }
+
     let malformed = |reason: &str| Problem::new(ProblemCode::MalformedJson, format!("not valid JSON: {reason}"));
     let detail = match message.split(" at line ").next().unwrap_or_default() {
         "number out of range" => {
@@ -54,10 +55,9 @@ pub(crate) fn describe_error<T: DeserializeOwned>(
         }
         _ => return malformed(&message),
     };
-    match error_pointer::<T>(json) {
-        pointer if pointer.is_empty() => malformed(detail),
-        pointer => Problem::invalid(pointer, detail),
-    }
+
+    let pointer = error_pointer::<T>(json);
+    if pointer.is_empty() { malformed(detail) } else { Problem::invalid(pointer, detail) }
 }
 
 /// Describes JSON that exceeds the parser's nesting limit at `pointer`. The problem points at the
@@ -82,34 +82,43 @@ fn excessive_nesting(pointer: &str) -> Problem {
 /// Rejects a number in metadata that parsing has rounded. `json` must be a valid `T`.
 pub(crate) fn check_numbers<T: DeserializeOwned>(json: &[u8]) -> Result<(), Box<Problem>> {
     let Some(offset) = exact_number::find_in_metadata(json) else { return Ok(()) };
+
     // A syntax error in the number's place makes the parser report its path.
-    let pointer = error_pointer::<T>(&[&json[..offset], b"?"].concat());
+    let truncated = [&json[..offset], b"?"].concat();
+    let pointer = error_pointer::<T>(&truncated);
     Err(Box::new(Problem::invalid(pointer, exact_number::INEXACT_NUMBER)))
 }
 
 /// Adds the most similar expected name to serde's message about an unknown field or variant.
 /// Returns other messages unchanged.
 pub(crate) fn add_suggestion(message: &str) -> String {
-    let suggest = || {
-        let (head, expected) = message.rsplit_once("`, expected ")?;
-        let (_, unknown) = head.split_once("unknown field `").or_else(|| head.split_once("unknown variant `"))?;
-        let unknown = (unknown.len() <= MAX_MISSPELLED_BYTES).then(|| unknown.to_lowercase())?;
-        let names = expected.split('`').skip(1).step_by(2);
-        let (similarity, name) =
-            names.map(|name| (strsim::jaro(&unknown, name), name)).max_by(|a, b| a.0.total_cmp(&b.0))?;
-        (similarity >= MIN_SUGGESTION_SIMILARITY)
-            .then(|| format!("{head}` (did you mean `{name}`?), expected {expected}"))
-    };
-    suggest().unwrap_or_else(|| message.to_owned())
+    with_suggestion(message).unwrap_or_else(|| message.to_owned())
+}
+
+fn with_suggestion(message: &str) -> Option<String> {
+    let (head, expected) = message.rsplit_once("`, expected ")?;
+    let (_, unknown) = head.split_once("unknown field `").or_else(|| head.split_once("unknown variant `"))?;
+    if unknown.len() > MAX_MISSPELLED_BYTES {
+        return None;
+    }
+
+    let unknown = unknown.to_lowercase();
+    let names = expected.split('`').skip(1).step_by(2);
+    let similarities = names.map(|name| (strsim::jaro(&unknown, name), name));
+    let (similarity, name) = similarities.max_by(|a, b| a.0.total_cmp(&b.0))?;
+
+    (similarity >= MIN_SUGGESTION_SIMILARITY).then(|| format!("{head}` (did you mean `{name}`?), expected {expected}"))
 }
 
 /// Returns the JSON pointer (RFC 6901) at which parsing fails. Tracking the path has a cost, so it
 /// is done in this second pass. Stops at the parent of a key that is too long to echo back.
 fn error_pointer<T: DeserializeOwned>(json: &[u8]) -> String {
     use serde_path_to_error::Segment;
+
     let mut pointer = String::new();
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     let Err(error) = serde_path_to_error::deserialize::<_, T>(&mut deserializer) else { return pointer };
+
     for segment in error.path().iter() {
         match segment {
             Segment::Seq { index } => pointer.push_str(&format!("/{index}")),
@@ -120,6 +129,7 @@ fn error_pointer<T: DeserializeOwned>(json: &[u8]) -> String {
             Segment::Enum { .. } | Segment::Unknown => {}
         }
     }
+
     pointer
 }
 

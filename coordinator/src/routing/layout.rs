@@ -24,15 +24,18 @@ pub(crate) async fn read_in_one_layout<T, F: Future<Output = Result<T, RequestEr
     read: impl Fn(CollectionScope) -> F,
 ) -> Result<T, RequestError> {
     let mut attempt_scope = scope.clone();
+
     loop {
         let layout_version = attempt_scope.routing.layout_version;
         let result = read(attempt_scope).await;
+
         let should_restart = matches!(result, Err(RequestError::ShardsFailed { .. }))
             && routing_watch.borrow().layout_version > layout_version
             && Instant::now() < deadline;
         if !should_restart {
             return result;
         }
+
         attempt_scope = scope.refresh(routing_watch)?;
     }
 }
@@ -44,23 +47,33 @@ pub(crate) fn split_scope_by_shard<'a>(
     search_scope: &SearchScope,
 ) -> Result<Vec<(&'a ShardRoute, SearchScope)>, RequestError> {
     let for_all_routes = |routes: &'a [ShardRoute]| routes.iter().map(|route| (route, search_scope.clone())).collect();
-    Ok(match search_scope {
-        SearchScope::Prefix(prefix) => for_all_routes(scope.routes(AccessScope::Prefix(prefix))?),
-        SearchScope::All => for_all_routes(scope.routes(AccessScope::All)?),
-        SearchScope::Namespaces(namespaces) => {
-            let mut by_shard: BTreeMap<ShardId, (&ShardRoute, Vec<Namespace>)> = BTreeMap::new();
-            for namespace in namespaces {
-                for route in scope.routes(AccessScope::Namespace(namespace))? {
-                    by_shard.entry(route.shard).or_insert((route, Vec::new())).1.push(namespace.clone());
-                }
-            }
-            let sorted = |(route, mut namespaces): (_, Vec<Namespace>)| {
-                namespaces.sort_unstable();
-                (route, SearchScope::Namespaces(namespaces))
-            };
-            by_shard.into_values().map(sorted).collect()
+
+    match search_scope {
+        SearchScope::Prefix(prefix) => Ok(for_all_routes(scope.routes(AccessScope::Prefix(prefix))?)),
+        SearchScope::All => Ok(for_all_routes(scope.routes(AccessScope::All)?)),
+        SearchScope::Namespaces(namespaces) => split_namespaces_by_shard(scope, namespaces),
+    }
+}
+
+fn split_namespaces_by_shard<'a>(
+    scope: &'a CollectionScope,
+    namespaces: &[Namespace],
+) -> Result<Vec<(&'a ShardRoute, SearchScope)>, RequestError> {
+    let mut by_shard: BTreeMap<ShardId, (&ShardRoute, Vec<Namespace>)> = BTreeMap::new();
+    for namespace in namespaces {
+        for route in scope.routes(AccessScope::Namespace(namespace))? {
+            let (_, names) = by_shard.entry(route.shard).or_insert((route, Vec::new()));
+            names.push(namespace.clone());
         }
-    })
+    }
+
+    let mut parts = Vec::with_capacity(by_shard.len());
+    for (route, mut names) in by_shard.into_values() {
+        names.sort_unstable();
+        parts.push((route, SearchScope::Namespaces(names)));
+    }
+
+    Ok(parts)
 }
 
 #[cfg(test)]

@@ -16,19 +16,21 @@ pub(crate) fn parse(
     prefix: Option<&str>,
     all: Option<bool>,
 ) -> Result<SearchScope, FieldError> {
-    let (pointer, detail) = match (namespaces, prefix, all) {
+    let invalid = |pointer: &str, detail: String| Err(FieldError { pointer: pointer.to_owned(), detail });
+
+    match (namespaces, prefix, all) {
         (Some(names), None, None) if names.len() > MAX_SEARCH_NAMESPACES => {
-            ("/namespaces", format!("expected at most {MAX_SEARCH_NAMESPACES} namespaces, got {}", names.len()))
+            invalid("/namespaces", format!("expected at most {MAX_SEARCH_NAMESPACES} namespaces, got {}", names.len()))
         }
         (Some(names), None, None) => {
-            return Ok(SearchScope::Namespaces(BTreeSet::from_iter(names).into_iter().cloned().collect()));
+            let unique = BTreeSet::from_iter(names);
+            Ok(SearchScope::Namespaces(unique.into_iter().cloned().collect()))
         }
         (None, Some(prefix), None) if Namespace::parse(prefix).is_err() => {
-            ("/prefix", format!("prefix must be 1 to {MAX_NAMESPACE_BYTES} bytes without control characters"))
+            invalid("/prefix", format!("prefix must be 1 to {MAX_NAMESPACE_BYTES} bytes without control characters"))
         }
-        (None, Some(prefix), None) => return Ok(SearchScope::Prefix(prefix.to_owned())),
-        (None, None, Some(true)) => return Ok(SearchScope::All),
-        _ => ("/namespaces", "specify exactly one of namespaces, prefix and \"all\": true".to_owned()),
-    };
-    Err(FieldError { pointer: pointer.to_owned(), detail })
+        (None, Some(prefix), None) => Ok(SearchScope::Prefix(prefix.to_owned())),
+        (None, None, Some(true)) => Ok(SearchScope::All),
+        _ => invalid("/namespaces", "specify exactly one of namespaces, prefix and \"all\": true".to_owned()),
+    }
 }

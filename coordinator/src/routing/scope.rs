@@ -95,10 +95,13 @@ impl CollectionScope {
         let Some(collection) = routing.collection(routing.catalog.resolve_alias(name)).cloned() else {
             return Err(RequestError::CollectionNotFound(name.clone()));
         };
+
         if !routing.is_placed() {
+            let registered = routing.catalog.full_groups().count();
             let expected = routing.catalog.cluster.as_ref().map_or(1, |cluster| cluster.initial_groups);
-            return Err(RequestError::ShardsNotPlaced { registered: routing.catalog.full_groups().count(), expected });
+            return Err(RequestError::ShardsNotPlaced { registered, expected });
         }
+
         match collection.state {
             CollectionState::Active => {
                 Ok(Self { routing, name: collection.name.clone(), collection, grant: grant.clone() })
@@ -114,11 +117,11 @@ impl CollectionScope {
     /// Fails like [`Self::resolve`], and also if the collection was dropped and its name reused.
     pub fn refresh(&self, routing_watch: &RoutingWatch) -> Result<Self, RequestError> {
         let current = Self::resolve(routing_watch, &self.name, &self.grant)?;
-        if current.collection_id() == self.collection_id() {
-            Ok(current)
-        } else {
-            Err(RequestError::CollectionNotFound(self.name.clone()))
+        if current.collection_id() != self.collection_id() {
+            return Err(RequestError::CollectionNotFound(self.name.clone()));
         }
+
+        Ok(current)
     }
 
     /// Checks that the request's grant covers `access`. The result does not reveal whether the
@@ -138,6 +141,7 @@ impl CollectionScope {
         if self.grant.namespaces().is_none() {
             return Ok(());
         }
+
         namespaces.try_for_each(|namespace| self.authorize(AccessScope::Namespace(namespace)))
     }
 
@@ -154,6 +158,7 @@ impl CollectionScope {
     /// Authorizes access to a namespace and returns the route to one of its entries.
     pub fn route(&self, namespace: &Namespace, key: &str) -> Result<&ShardRoute, RequestError> {
         self.authorize(AccessScope::Namespace(namespace))?;
+
         let route = match self.collection.settings.distribution {
             Distribution::Hash => self.routing.route(namespace, key),
             Distribution::Reference => self.routing.reference(),
@@ -165,6 +170,7 @@ impl CollectionScope {
     /// else all shards. A reference collection is read from a single copy.
     pub fn routes(&self, access: AccessScope<'_>) -> Result<&[ShardRoute], RequestError> {
         self.authorize(access)?;
+
         Ok(match (self.collection.settings.distribution, access) {
             (Distribution::Hash, AccessScope::Namespace(name)) => self.routing.namespace_routes(name),
             (Distribution::Hash, AccessScope::Prefix(_) | AccessScope::All) => self.routing.shards(),
@@ -178,13 +184,15 @@ impl CollectionScope {
             SearchScope::Namespaces(namespaces) => {
                 let mut groups = BTreeSet::new();
                 for namespace in namespaces {
-                    groups.extend(self.routes(AccessScope::Namespace(namespace))?.iter().map(|route| route.group));
+                    let routes = self.routes(AccessScope::Namespace(namespace))?;
+                    groups.extend(routes.iter().map(|route| route.group));
                 }
                 return Ok(groups);
             }
             SearchScope::Prefix(prefix) => self.routes(AccessScope::Prefix(prefix))?,
             SearchScope::All => self.routes(AccessScope::All)?,
         };
+
         Ok(routes.iter().map(|route| route.group).collect())
     }
 
@@ -235,10 +243,10 @@ impl ShardTarget {
         catalog_version: CatalogVersion,
     ) -> Result<(), ShardError> {
         if session.has_newer_generation(self.route.group, self.route.group_generation, catalog_version) {
-            Err(ShardError::Superseded { worker: self.pool.worker().to_owned() })
-        } else {
-            Ok(())
+            return Err(ShardError::Superseded { worker: self.pool.worker().to_owned() });
         }
+
+        Ok(())
     }
 
     /// Resolves the same table against the latest routing table. Returns `None` if it no longer
@@ -247,6 +255,7 @@ impl ShardTarget {
         // The original route was authorized, and the new one leads to the same rows.
         let latest =
             CollectionScope::resolve(routing_watch, self.table.collection(), &NamespaceGrant::unrestricted()).ok()?;
+
         // The collection was dropped, and its name is now an alias of another.
         if latest.name != *self.table.collection() {
             return None;
@@ -256,6 +265,7 @@ impl ShardTarget {
         if latest.collection.settings.changed_immutable_field(&self.table.settings).is_some() {
             return None;
         }
+
         match latest.collection.settings.distribution {
             Distribution::Hash => {
                 let route = latest.routing.shard(self.route.shard)?;
@@ -279,21 +289,25 @@ impl ShardTarget {
     /// Locates a table that was missing at this target. If its shard is being moved, first waits
     /// briefly for the move to progress. A move that is rolled back leaves the table where it was.
     pub async fn follow_move(&self, routing_watch: &RoutingWatch, workers: &WorkerPools, until: Instant) -> Relocation {
-        let mut routing_watch = routing_watch.clone();
         let shard = self.route.shard;
         let schema = &self.route.schema;
         let has_moved = |routing: &RoutingTable| routing.shard(shard).is_none_or(|route| route.schema != *schema);
+
+        let mut routing_watch = routing_watch.clone();
         let routing = routing_watch.borrow_and_update().clone();
         if has_moved(&routing) || !routing.is_moving(shard) {
             return self.refresh(&routing_watch, workers).map_or(Relocation::NotFound, Relocation::Found);
         }
+
         let move_state = |routing: &RoutingTable| {
             let (id, job) = routing.catalog.active_move(shard)?;
             Some((id, job.changed_at, job.may_block_writes()))
         };
         let before = move_state(&routing);
         let is_fenced = before.is_some_and(|(_, _, may_fence)| may_fence);
-        let retry_at = until.min(Instant::now() + if is_fenced { FENCED_RETRY_DELAY } else { UNFENCED_RETRY_DELAY });
+        let delay = if is_fenced { FENCED_RETRY_DELAY } else { UNFENCED_RETRY_DELAY };
+        let retry_at = until.min(Instant::now() + delay);
+
         let changed = routing_watch.wait_for(|routing| has_moved(routing) || move_state(routing) != before);
         let outcome = timeout_at(retry_at, changed).await.map(|routing| routing.map(|routing| has_moved(&routing)));
         let moved = match outcome {
@@ -308,6 +322,7 @@ impl ShardTarget {
         if !moved && Instant::now() >= until {
             return Relocation::TimedOut;
         }
+
         match self.refresh(&routing_watch, workers) {
             Some(target) if moved => Relocation::Found(target),
             Some(target) => Relocation::MoveInProgress(target),
@@ -346,9 +361,10 @@ pub async fn wait_for_catalog_version(
     deadline: Instant,
 ) -> bool {
     let mut routing_watch = routing_watch.clone();
-    let outcome = routing_watch.wait_for(|routing| routing.version >= version);
-    let outcome = timeout_at(deadline.min(Instant::now() + CATALOG_WAIT_TIMEOUT), outcome).await;
-    outcome.is_ok_and(|routing| routing.is_ok())
+    let reached = routing_watch.wait_for(|routing| routing.version >= version);
+    let until = deadline.min(Instant::now() + CATALOG_WAIT_TIMEOUT);
+
+    timeout_at(until, reached).await.is_ok_and(|routing| routing.is_ok())
 }
 
 /// Runs `read` at `target`, and retries with the latest routing table if that may help: the shard
@@ -365,10 +381,12 @@ pub async fn read_with_retry<T, F: Future<Output = Result<T, ShardError>>>(
         let primary = target.is_primary().then(|| target.pool.clone());
         reject_if_demoted(primary, read(target).await?)
     };
+
     let result = read(target.clone()).await;
     if matches!(result, Err(ShardError::Stale { .. })) {
         return Box::pin(retry_across_move(routing_watch, workers, target.clone(), deadline, read, result)).await;
     }
+
     if let Err(error) = &result
         && let Some(latest) = target.refresh(routing_watch, workers)
         && (is_retryable_read(error) || latest.pool.worker_id() != target.pool.worker_id())
@@ -376,6 +394,7 @@ pub async fn read_with_retry<T, F: Future<Output = Result<T, ShardError>>>(
         let result = read(latest.clone()).await;
         return (latest, result);
     }
+
     (target.clone(), result)
 }
 
@@ -388,6 +407,7 @@ fn reject_if_demoted<T>(primary: Option<Arc<WorkerPool>>, result: T) -> Result<T
         pool.close_idle();
         return Err(ShardError::Superseded { worker: pool.worker().to_owned() });
     }
+
     Ok(result)
 }
 
@@ -403,6 +423,7 @@ pub async fn retry_across_move<T, F: Future<Output = Result<T, ShardError>>>(
 ) -> (ShardTarget, Result<T, ShardError>) {
     let until = deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT);
     let mut relocations = 0;
+
     while relocations < MAX_RELOCATIONS && matches!(result, Err(ShardError::Stale { .. })) {
         target = match target.follow_move(routing_watch, workers, until).await {
             Relocation::Found(found) => {
@@ -414,6 +435,7 @@ pub async fn retry_across_move<T, F: Future<Output = Result<T, ShardError>>>(
         };
         result = read(target.clone()).await;
     }
+
     (target, result)
 }
 

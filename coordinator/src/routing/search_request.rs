@@ -70,56 +70,19 @@ pub(crate) fn validate(
     collection_scope: &CollectionScope,
 ) -> Result<ValidatedSearch, RequestError> {
     let settings = &collection_scope.collection.settings;
-    let mut errors = Vec::new();
-    let mut add_error = |pointer: &str, detail: String| errors.push(FieldError { pointer: pointer.to_owned(), detail });
-
     if settings.dimensions.is_none() && request.mode != SearchMode::Keyword {
         return Err(RequestError::invalid("", "this collection has no vectors to search; use the mode keyword"));
     }
+
+    let mut errors = Vec::new();
+    let mut add_error = |pointer: &str, detail: String| errors.push(FieldError { pointer: pointer.to_owned(), detail });
+
     check_vector_query(&mut add_error, request, settings);
     check_text_query(&mut add_error, request, settings);
-    check_range(&mut add_error, "/k", request.k, 1, limits::MAX_K);
-    if let Some(ef) = request.ef {
-        check_range(&mut add_error, "/ef", ef, 1, limits::MAX_EF);
-    }
-    if request.k <= limits::MAX_K && request.offset > limits::MAX_K - request.k {
-        add_error("/offset", format!("offset + k must be at most {}", limits::MAX_K));
-    }
-    let group_by = request.group_by.as_deref().map(GroupBy::parse).transpose().unwrap_or_else(|detail| {
-        add_error("/group_by", detail);
-        None
-    });
-    match (request.group_size, &request.group_by) {
-        (Some(size), Some(_)) => check_range(&mut add_error, "/group_size", size, 1, limits::MAX_K),
-        (Some(_), None) => add_error("/group_size", "group_size requires group_by".to_owned()),
-        (None, _) => {}
-    }
-    if !(1.0..=10.0).contains(&request.overfetch) {
-        add_error("/overfetch", "overfetch must be 1 to 10".to_owned());
-    }
-    if request.target_recall.is_some_and(|recall| !(0.0..=1.0).contains(&recall)) {
-        add_error("/target_recall", "target_recall must be 0 to 1".to_owned());
-    }
-    if request.partial.min_coverage.is_some_and(|coverage| !(0.0..=1.0).contains(&coverage)) {
-        add_error("/partial/min_coverage", "min_coverage must be 0 to 1".to_owned());
-    }
-    if request.max_staleness_ms.is_some() && request.consistency != Consistency::Eventual {
-        add_error("/max_staleness_ms", "max_staleness_ms requires eventual consistency".to_owned());
-    }
-    let scope = match namespace_selection::parse(request.namespaces.as_deref(), request.prefix.as_deref(), request.all)
-    {
-        Ok(scope) => scope,
-        Err(error) => {
-            add_error(&error.pointer, error.detail);
-            SearchScope::All
-        }
-    };
-    if request.exclude.is_some() && request.namespaces.is_some() {
-        add_error("/exclude", "exclude requires prefix or all; remove the namespaces from the list instead".to_owned());
-    }
-    if request.exclude.as_ref().is_some_and(|exclude| exclude.len() > limits::MAX_SEARCH_NAMESPACES) {
-        add_error("/exclude", format!("at most {} namespaces can be excluded", limits::MAX_SEARCH_NAMESPACES));
-    }
+    check_result_size(&mut add_error, request);
+    let group_by = parse_grouping(&mut add_error, request);
+    check_search_options(&mut add_error, request);
+    let scope = parse_scope(&mut add_error, request);
     let filter = match request.filter.as_ref().map(|filter| filter::check(filter, "/filter")) {
         None => None,
         Some(Ok(expr)) => Some(Arc::new(expr)),
@@ -128,9 +91,11 @@ pub(crate) fn validate(
             None
         }
     };
+
     if !errors.is_empty() {
         return Err(RequestError::Invalid(errors));
     }
+
     collection_scope.authorize_search(&scope)?;
     let other_namespaces = request.like.iter().map(|entry| &entry.namespace).chain(request.exclude.iter().flatten());
     collection_scope.authorize_namespaces(other_namespaces)?;
@@ -214,6 +179,7 @@ fn check_vector_query(
         (_, None, None, Some(text)) if text.trim().is_empty() => ("/text", "an empty text cannot be embedded"),
         (_, None, _, _) => return,
     };
+
     add_error(pointer, detail.to_owned());
 }
 
@@ -228,6 +194,7 @@ fn check_text_query(add_error: &mut impl FnMut(&str, String), request: &SearchRe
         }
         Some(_) | None => {}
     }
+
     if request.mode != SearchMode::Vector && settings.text_index.is_none() {
         let advice = r#"add "text_index": {"language": "english"} to its settings"#;
         add_error("/mode", format!("the collection has no text index; {advice}"));
@@ -235,6 +202,7 @@ fn check_text_query(add_error: &mut impl FnMut(&str, String), request: &SearchRe
     if request.mode == SearchMode::Vector && request.match_mode.is_some() {
         add_error("/match", "match requires the mode keyword or hybrid".to_owned());
     }
+
     match request.fusion {
         Some(_) if request.mode != SearchMode::Hybrid => {
             add_error("/fusion", "fusion requires the mode hybrid".to_owned())
@@ -244,6 +212,65 @@ fn check_text_query(add_error: &mut impl FnMut(&str, String), request: &SearchRe
         }
         Some(_) | None => {}
     }
+}
+
+fn check_result_size(add_error: &mut impl FnMut(&str, String), request: &SearchRequest) {
+    check_range(add_error, "/k", request.k, 1, limits::MAX_K);
+    if let Some(ef) = request.ef {
+        check_range(add_error, "/ef", ef, 1, limits::MAX_EF);
+    }
+    if request.k <= limits::MAX_K && request.offset > limits::MAX_K - request.k {
+        add_error("/offset", format!("offset + k must be at most {}", limits::MAX_K));
+    }
+}
+
+/// Checks `group_by` and `group_size`. Returns `None` if `group_by` is absent or invalid.
+fn parse_grouping(add_error: &mut impl FnMut(&str, String), request: &SearchRequest) -> Option<GroupBy> {
+    let group_by = request.group_by.as_deref().map(GroupBy::parse).transpose().unwrap_or_else(|detail| {
+        add_error("/group_by", detail);
+        None
+    });
+
+    match (request.group_size, &request.group_by) {
+        (Some(size), Some(_)) => check_range(add_error, "/group_size", size, 1, limits::MAX_K),
+        (Some(_), None) => add_error("/group_size", "group_size requires group_by".to_owned()),
+        (None, _) => {}
+    }
+
+    group_by
+}
+
+fn check_search_options(add_error: &mut impl FnMut(&str, String), request: &SearchRequest) {
+    if !(1.0..=10.0).contains(&request.overfetch) {
+        add_error("/overfetch", "overfetch must be 1 to 10".to_owned());
+    }
+    if request.target_recall.is_some_and(|recall| !(0.0..=1.0).contains(&recall)) {
+        add_error("/target_recall", "target_recall must be 0 to 1".to_owned());
+    }
+    if request.partial.min_coverage.is_some_and(|coverage| !(0.0..=1.0).contains(&coverage)) {
+        add_error("/partial/min_coverage", "min_coverage must be 0 to 1".to_owned());
+    }
+    if request.max_staleness_ms.is_some() && request.consistency != Consistency::Eventual {
+        add_error("/max_staleness_ms", "max_staleness_ms requires eventual consistency".to_owned());
+    }
+}
+
+/// Checks the selected and the excluded namespaces. After an error, the result is a placeholder.
+fn parse_scope(add_error: &mut impl FnMut(&str, String), request: &SearchRequest) -> SearchScope {
+    let selection = namespace_selection::parse(request.namespaces.as_deref(), request.prefix.as_deref(), request.all);
+    let scope = selection.unwrap_or_else(|error| {
+        add_error(&error.pointer, error.detail);
+        SearchScope::All
+    });
+
+    if request.exclude.is_some() && request.namespaces.is_some() {
+        add_error("/exclude", "exclude requires prefix or all; remove the namespaces from the list instead".to_owned());
+    }
+    if request.exclude.as_ref().is_some_and(|exclude| exclude.len() > limits::MAX_SEARCH_NAMESPACES) {
+        add_error("/exclude", format!("at most {} namespaces can be excluded", limits::MAX_SEARCH_NAMESPACES));
+    }
+
+    scope
 }
 
 /// Returns the requested consistency, or `Primary` if only primaries have the data: groups of one
@@ -319,6 +346,7 @@ impl ValidatedSearch {
     pub(crate) fn params(&self, is_overloaded: bool) -> SearchParams {
         // A group limit of at least the number of hits has no effect.
         let group_by = self.group_by.as_ref().filter(|_| (self.group_size as usize) < self.offset + self.k);
+
         SearchParams {
             k: (self.offset + self.k) as u32,
             overfetch: self.overfetch,

@@ -15,30 +15,31 @@ pub(crate) fn validate(vector: &Vector, dimensions: u32, settings: &CollectionSe
     if actual != dimensions as usize {
         return Err(format!("expected {dimensions} dimensions, got {actual}"));
     }
+
     if settings.vector_type == VectorType::Float16
         && let Some(index) = vector.as_slice().iter().position(|x| !half::f16::from_f32(*x).is_finite())
     {
         return Err(format!("component {index} is out of range for a 16-bit float"));
     }
-    let squared_norm: f64 = vector
-        .as_slice()
-        .iter()
-        .map(|x| match settings.vector_type {
-            VectorType::Float32 => f64::from(*x),
-            VectorType::Float16 => half::f16::from_f32(*x).to_f64(),
-        })
-        .map(|x| x * x)
-        .sum();
+
+    let stored = vector.as_slice().iter().map(|x| match settings.vector_type {
+        VectorType::Float32 => f64::from(*x),
+        VectorType::Float16 => half::f16::from_f32(*x).to_f64(),
+    });
+    let squared_norm: f64 = stored.map(|x| x * x).sum();
+
     if squared_norm > MAX_SQUARED_NORM {
         return Err("the vector's norm is too large: distances would overflow a 32-bit float".to_owned());
     }
     if settings.metric == Metric::Cosine && squared_norm < MIN_SQUARED_NORM {
-        return Err(if vector.as_slice().iter().all(|x| *x == 0.0) {
-            "cosine distance is undefined for a zero vector".to_owned()
+        let detail = if vector.as_slice().iter().all(|x| *x == 0.0) {
+            "cosine distance is undefined for a zero vector"
         } else {
-            "the vector's norm is too small for cosine distance: scale it up, for example to 1".to_owned()
-        });
+            "the vector's norm is too small for cosine distance: scale it up, for example to 1"
+        };
+        return Err(detail.to_owned());
     }
+
     Ok(())
 }
 

@@ -21,6 +21,7 @@ pub(crate) fn for_shards(
     let worker = target.pool.worker();
     let group = &*target.route.group_name;
     let collection = target.table.collection();
+
     // The shard in a reference collection's route is a placeholder.
     let shards = shards.filter(|_| target.table.settings.distribution == Distribution::Hash);
     WorkerSpan::start(WorkerCall { service, operation, worker, group, collection: Some(collection.as_str()) }, shards)
@@ -31,6 +32,7 @@ pub(crate) fn for_server(operation: &'static str, target: &ShardTarget) -> Worke
     let service = WorkerService::Postgres;
     let worker = target.pool.worker();
     let group = &*target.route.group_name;
+
     WorkerSpan::start(WorkerCall { service, operation, worker, group, collection: None }, std::iter::empty())
 }
 
