@@ -79,6 +79,7 @@ impl AgentClient {
         if status.name == worker.name {
             return Ok(status);
         }
+
         let reason = format!("the address leads to the agent of worker {}", status.name);
         Err(CallError::Unreachable { url: worker.agent_url.clone(), source: reason.into() })
     }

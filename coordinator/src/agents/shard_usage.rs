@@ -15,6 +15,7 @@ pub fn largest_tenant(cache: &AgentStatusCache, catalog: &Catalog, shard: ShardI
         let dedicated_shards = catalog.dedicated_shards(namespace).len();
         return Some(ShardTenant { namespace: namespace.clone(), size, dedicated_shards });
     }
+
     let mut sizes: BTreeMap<String, ShardSize> = BTreeMap::new();
     let collections = catalog.collections.values().filter(|found| found.settings.durability != Durability::Ephemeral);
     for table in collections.filter_map(|collection| cache.table(Some(shard), &collection.name)) {
@@ -25,6 +26,7 @@ pub fn largest_tenant(cache: &AgentStatusCache, catalog: &Catalog, shard: ShardI
             size.bytes += large.rows.min(table.rows) * bytes_per_row;
         }
     }
+
     let (name, size) = sizes.into_iter().max_by_key(|(_, size)| size.bytes)?;
     Some(ShardTenant { namespace: Namespace::parse(&name).ok()?, size, dedicated_shards: 0 })
 }
@@ -35,6 +37,7 @@ pub fn query_load(cache: &AgentStatusCache, catalog: &Catalog, shard: ShardId) -
     let placement = catalog.placements.get(&shard)?;
     let group = catalog.groups.get(&placement.group)?;
     let schema = shard_schema(shard, placement.generation);
+
     let load = |worker: WorkerId| cache.status(worker)?.query_loads.get(&schema).copied();
     let standbys = group.members.iter().copied().filter(|member| *member != group.primary && cache.is_up(*member));
     Some(load(group.primary)? + standbys.filter_map(load).sum::<u64>())

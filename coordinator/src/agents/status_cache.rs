@@ -136,15 +136,18 @@ impl AgentStatusCache {
     pub fn reachability(&self) -> AgentReachability {
         let mut reachability = AgentReachability::default();
         let round = self.round();
-        for (id, entry) in
-            round.agents.iter().filter(|(_, entry)| round.is_recent() && entry.streak >= MIN_STABLE_ROUNDS)
-        {
+        if !round.is_recent() {
+            return reachability;
+        }
+
+        for (id, entry) in round.agents.iter().filter(|(_, entry)| entry.streak >= MIN_STABLE_ROUNDS) {
             if entry.error.is_some() {
                 reachability.unreachable.insert(*id);
             } else if entry.status.as_ref().is_some_and(|status| status.worker == Some(*id)) {
                 reachability.reachable.insert(*id);
             }
         }
+
         reachability
     }
 
@@ -159,6 +162,7 @@ impl AgentStatusCache {
         let Some(AgentStatusEntry { status: Some(status), last_seen_at: Some(at), .. }) = self.entry(worker) else {
             return false;
         };
+
         status.worker == Some(worker) && status.postgres_up && at.elapsed() <= RECENT_STATUS_WINDOW
     }
 
@@ -170,6 +174,7 @@ impl AgentStatusCache {
             let member_status = entry.status?.member.clone()?;
             (member_status.report.age_ms < MAX_REPORT_AGE_MS).then_some((*member, member_status))
         };
+
         members.into_iter().filter_map(recent_status).collect()
     }
 
@@ -179,6 +184,7 @@ impl AgentStatusCache {
         let primary = state.primary.worker;
         let is_serving =
             self.member_statuses([&primary]).values().any(|status| is_serving_primary(state, &status.report));
+
         state.phase == GroupPhase::Steady && is_serving && self.is_up(primary)
     }
 
@@ -192,7 +198,8 @@ impl AgentStatusCache {
     /// Returns the replay lag of each standby as reported by the primary. Empty without a recent
     /// report.
     pub fn replay_lags(&self, primary: WorkerId) -> BTreeMap<WorkerId, ReplayLag> {
-        self.member_statuses([&primary]).into_values().next().map(|status| status.lags).unwrap_or_default()
+        let status = self.member_statuses([&primary]).into_values().next();
+        status.map(|status| status.lags).unwrap_or_default()
     }
 
     /// Returns true if the standby's data is known to be older than `max_staleness`.
@@ -201,17 +208,16 @@ impl AgentStatusCache {
         else {
             return false;
         };
+
         // If the server hangs, its agent keeps reporting the last observation.
         let is_recent =
             |member: &&MemberStatus| at.elapsed() + Duration::from_millis(member.report.age_ms) <= RECENT_STATUS_WINDOW;
         // An unresponsive primary may be dead, in which case it accepts no writes. Ignore the
         // status age then, so that standbys that were caught up keep serving reads.
         let status_age = if error.is_some() { Duration::ZERO } else { at.elapsed() };
-        is_too_stale(
-            standby,
-            status.member.as_ref().filter(is_recent).map(|member| (member, status_age)),
-            max_staleness,
-        )
+
+        let report = status.member.as_ref().filter(is_recent).map(|member| (member, status_age));
+        is_too_stale(standby, report, max_staleness)
     }
 
     /// Returns the seconds since the agent last responded, or `None` if it never has.
@@ -271,6 +277,7 @@ impl AgentStatusCache {
         let round = self.round();
         let table = round.tables.get(&(shard, collection.clone()))?;
         let requested: BTreeSet<&str> = namespaces.iter().map(Namespace::as_str).collect();
+
         let mut rows = 0;
         let mut small_count = requested.len() as u64;
         let mut remaining_rows = table.rows;
@@ -281,6 +288,7 @@ impl AgentStatusCache {
                 small_count -= 1;
             }
         }
+
         Some(rows + remaining_rows.min(small_count * LARGE_NAMESPACE_ROWS))
     }
 
@@ -302,6 +310,7 @@ async fn poll_loop(
 ) {
     let mut ticker = interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         ticker.tick().await;
         // The state machine owns the sender, so a closed channel means that the coordinator is
@@ -309,13 +318,16 @@ async fn poll_loop(
         if routing.has_changed().is_err() {
             return;
         }
+
         let current_routing = routing.borrow_and_update().clone();
         let previous_round = latest.read().expect(UNPOISONED).clone();
         let polled_at = Some(Instant::now());
         let agents = poll_agents(&client, &current_routing, &previous_round).await;
+
         for (group, position) in visible_positions(&agents, &current_routing) {
             freshness.record_visible_lsn(group, position);
         }
+
         let round = PollRound { polled_at, ..PollRound::new(agents, &current_routing, &previous_round) };
         *latest.write().expect(UNPOISONED) = Arc::new(round);
     }
@@ -332,6 +344,7 @@ async fn poll_agents(
         let response = client.worker_status(*id, worker, previous, deadline).await;
         (*id, worker.name.to_string(), response)
     });
+
     let mut responses: FuturesUnordered<_> = requests.collect();
     let mut agents = BTreeMap::new();
     while let Some((id, name, response)) = responses.next().await {
@@ -339,40 +352,59 @@ async fn poll_agents(
         let same_outcome =
             previous.filter(|previous| previous_round.is_recent() && previous.error.is_none() == response.is_ok());
         let streak = same_outcome.map_or(1, |previous| previous.streak.saturating_add(1));
+
         let entry = match response {
-            Ok(status) => {
-                if previous.is_some_and(|previous| previous.failure_logged) {
-                    tracing::info!(worker = name, "the agent is responding again");
-                }
-                AgentStatusEntry {
-                    status: Some(status.into()),
-                    last_seen_at: Some(Instant::now()),
-                    error: None,
-                    failure_logged: false,
-                    streak,
-                }
-            }
-            Err(error) => {
-                let should_warn = previous.is_some_and(|previous| should_warn(previous, &error));
-                if previous.is_none() {
-                    // When both start at the same time, the coordinator is often ready before the
-                    // agent.
-                    tracing::info!(worker = name, error = error_chain(&error), "the agent is not responding yet");
-                } else if should_warn {
-                    tracing::warn!(worker = name, error = error_chain(&error), "the agent is not responding");
-                }
-                AgentStatusEntry {
-                    status: previous.and_then(|previous| previous.status.clone()),
-                    last_seen_at: previous.and_then(|previous| previous.last_seen_at),
-                    error: Some(error.into()),
-                    failure_logged: should_warn || previous.is_none_or(|previous| previous.failure_logged),
-                    streak,
-                }
-            }
+            Ok(status) => entry_after_success(&name, previous, status, streak),
+            Err(error) => entry_after_failure(&name, previous, error, streak),
         };
         agents.insert(id, entry);
     }
+
     agents
+}
+
+/// Returns the entry of an agent that has responded, and logs the end of a logged outage.
+fn entry_after_success(
+    name: &str,
+    previous: Option<&AgentStatusEntry>,
+    status: AgentStatus,
+    streak: u32,
+) -> AgentStatusEntry {
+    if previous.is_some_and(|previous| previous.failure_logged) {
+        tracing::info!(worker = name, "the agent is responding again");
+    }
+
+    AgentStatusEntry {
+        status: Some(status.into()),
+        last_seen_at: Some(Instant::now()),
+        error: None,
+        failure_logged: false,
+        streak,
+    }
+}
+
+/// Returns the entry of an agent whose poll has failed, which retains its last status. Logs each outage once.
+fn entry_after_failure(
+    name: &str,
+    previous: Option<&AgentStatusEntry>,
+    error: CallError,
+    streak: u32,
+) -> AgentStatusEntry {
+    let should_warn = previous.is_some_and(|previous| should_warn(previous, &error));
+    if previous.is_none() {
+        // When both start at the same time, the coordinator is often ready before the agent.
+        tracing::info!(worker = name, error = error_chain(&error), "the agent is not responding yet");
+    } else if should_warn {
+        tracing::warn!(worker = name, error = error_chain(&error), "the agent is not responding");
+    }
+
+    AgentStatusEntry {
+        status: previous.and_then(|previous| previous.status.clone()),
+        last_seen_at: previous.and_then(|previous| previous.last_seen_at),
+        error: Some(error.into()),
+        failure_logged: should_warn || previous.is_none_or(|previous| previous.failure_logged),
+        streak,
+    }
 }
 
 /// Returns true if a failed poll warrants a warning. Each outage is logged once, and an agent that
@@ -395,6 +427,7 @@ fn visible_positions(
         let lsn = entry.status.as_ref()?.visible_lsn?;
         Some((*id, GroupPosition { generation: group.generation, lsn }))
     };
+
     routing.catalog.groups.iter().filter_map(position).collect()
 }
 
@@ -412,10 +445,12 @@ impl PollRound {
 
     fn new(agents: BTreeMap<WorkerId, AgentStatusEntry>, routing: &RoutingTable, previous_round: &Self) -> Self {
         let mut round = Self { agents, catalog_version: Some(routing.version), ..Self::default() };
+
         for group in routing.catalog.groups.values() {
             let Some(status) = round.agents.get(&group.primary).and_then(|entry| entry.status.clone()) else {
                 continue;
             };
+
             for table in &status.tables {
                 // Skip shards that have moved away or are still moving in, or they would be counted
                 // twice.
@@ -430,6 +465,7 @@ impl PollRound {
                 }
             }
         }
+
         // A move does not change a shard's rows or index, so keep the previous statistics until the
         // new owner reports its own. Resharding does change them.
         let has_same_rows = |shard: ShardId| {
@@ -441,6 +477,7 @@ impl PollRound {
                 round.tables.insert(key.clone(), table.clone());
             }
         }
+
         round
     }
 }

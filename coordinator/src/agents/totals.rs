@@ -20,7 +20,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the totals from the cached statuses, without any request.
 pub fn cached_totals(cache: &AgentStatusCache, routing: &RoutingTable, collection: &Collection) -> CollectionTotals {
-    totals(cache, &routing.catalog, collection, &table_locations(routing, &collection.settings), &BTreeMap::new())
+    let tables = table_locations(routing, &collection.settings);
+    totals(cache, &routing.catalog, collection, &tables, &BTreeMap::new())
 }
 
 /// Returns the totals after the agents recount their changed tables, so that a bulk import that
@@ -34,15 +35,19 @@ pub async fn fresh_totals(
 ) -> CollectionTotals {
     let tables = table_locations(routing, &collection.settings);
     let deadline = Instant::now() + FRESH_STATUS_TIMEOUT + RESPONSE_TIMEOUT;
+
     // Skip the agents that are known to be unresponsive.
     let should_query = |id: &WorkerId| cache.is_responsive(*id) || cache.entry(*id).is_none();
     let primaries: BTreeSet<WorkerId> = tables.iter().map(|table| table.primary).filter(should_query).collect();
     let requests = primaries.into_iter().map(async |id| {
-        let status = client.fresh_status(&routing.catalog.workers.get(&id)?.agent_url, deadline).await.ok()?;
+        let worker = routing.catalog.workers.get(&id)?;
+        let status = client.fresh_status(&worker.agent_url, deadline).await.ok()?;
         // A different agent may now be listening at this URL.
         (status.worker == Some(id)).then(|| (id, Arc::new(status)))
     });
-    totals(cache, &routing.catalog, collection, &tables, &join_all(requests).await.into_iter().flatten().collect())
+    let fresh: BTreeMap<_, _> = join_all(requests).await.into_iter().flatten().collect();
+
+    totals(cache, &routing.catalog, collection, &tables, &fresh)
 }
 
 fn totals(
@@ -62,6 +67,7 @@ fn totals(
     };
     let primaries: BTreeSet<WorkerId> = tables.iter().map(|table| table.primary).collect();
     let statuses: BTreeMap<WorkerId, Arc<AgentStatus>> = primaries.into_iter().filter_map(latest).collect();
+
     let reports = tables.iter().map(|table| TableReport {
         shard: table.shard,
         status: statuses.get(&table.primary).map(|status| &**status),
@@ -69,14 +75,17 @@ fn totals(
     });
     let reports: Vec<_> = reports.collect();
     let mut totals = CollectionTotals::from_reports(&collection.name, collection.settings.index_kind(), &reports);
+
     let mut groups = tables.iter().filter_map(|table| catalog.workers.get(&table.primary)).map(|worker| worker.group);
     if !groups.all(|group| catalog.can_build_index(&collection.settings, group)) {
         totals.state = IndexState::Unavailable;
     }
+
     totals.lacks_resharded_rows = reports.iter().any(|report| {
+        let is_resharded = report.shard.is_some_and(|shard| catalog.layout.resharded.contains_key(&shard));
         let mut counted = report.status.into_iter().flat_map(|status| &status.tables);
-        report.shard.is_some_and(|shard| catalog.layout.resharded.contains_key(&shard))
-            && !counted.any(|table| table.shard == report.shard && table.collection == collection.name)
+        is_resharded && !counted.any(|table| table.shard == report.shard && table.collection == collection.name)
     });
+
     if collection.settings.text_index.is_some() { totals.with_text_index(&collection.name, &reports) } else { totals }
 }

@@ -55,6 +55,7 @@ impl NamespaceUsageCache {
             let table = tables.iter().find(|table| table.collection == collection)?;
             table.namespaces.get(namespace).copied()
         };
+
         schemas.filter_map(usage_in).sum()
     }
 }
@@ -67,10 +68,13 @@ async fn poll_loop(client: AgentClient, routing: watch::Receiver<Arc<RoutingTabl
         reports.write().retain(|id, _| is_polled(id));
 
         if has_quota {
-            let groups = catalog.groups.iter();
-            join_all(groups.map(|(id, group)| poll_group(&client, *id, &catalog.primary(group).agent_url, &reports)))
-                .await;
+            let polls = catalog
+                .groups
+                .iter()
+                .map(|(id, group)| poll_group(&client, *id, &catalog.primary(group).agent_url, &reports));
+            join_all(polls).await;
         }
+
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -85,6 +89,7 @@ async fn poll_group(client: &AgentClient, group: GroupId, agent_url: &str, repor
         // The status cache reports an unresponsive agent.
         Err(error) => return tracing::debug!(error = error_chain(&error), "failed to read the namespaces' usage"),
     };
+
     tables.retain(|table| response.unchanged.contains(&table.id));
     tables.extend(response.changed.into_iter().map(Arc::new));
 

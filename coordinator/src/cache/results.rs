@@ -113,6 +113,7 @@ impl ResultCache {
                 .time_to_live(ttl)
                 .build()
         });
+
         Self { local, shared, ttl, freshness, metrics }
     }
 
@@ -137,17 +138,15 @@ impl ResultCache {
         if self.local.is_none() || search.explain || is_session || search.cache == CachePolicy::Bypass {
             return None;
         }
+
         let counters = match &search.scope {
             SearchScope::Namespaces(namespaces) => CounterSet::for_namespaces(&collection_scope.name, namespaces),
             SearchScope::Prefix(_) | SearchScope::All => CounterSet::for_collection(&collection_scope.name),
         };
         let max_age = search.max_staleness.map_or(self.ttl, |max_staleness| max_staleness.min(self.ttl));
-        Some(CacheLookup {
-            key: cache_key(collection_scope, search, vector),
-            counters,
-            max_age,
-            shared_lookup_at: None,
-        })
+
+        let key = cache_key(collection_scope, search, vector);
+        Some(CacheLookup { key, counters, max_age, shared_lookup_at: None })
     }
 
     /// Returns a cached response that is valid for `session`. Tries the local cache, then the
@@ -164,8 +163,11 @@ impl ResultCache {
         let is_valid = |cached: &Arc<CachedResult>| {
             cached.is_fresh(max_age, received_at) && self.freshness.is_valid(&cached.validator, session)
         };
+
         let mut cached = local.get(&lookup.key).filter(is_valid);
-        if let (None, Some(shared)) = (&cached, &self.shared) {
+        if cached.is_none()
+            && let Some(shared) = &self.shared
+        {
             // Boxed to keep the future small on the common path.
             cached = Box::pin(self.get_shared(shared, lookup, deadline)).await.filter(is_valid);
             if let Some(cached) = &cached {
@@ -173,11 +175,13 @@ impl ResultCache {
                 local.insert(lookup.key, cached.clone());
             }
         }
+
         let Some(cached) = cached else {
             self.metrics.cache_misses.inc();
             return None;
         };
         self.metrics.cache_hits.inc();
+
         let timings =
             SearchTimings { total_ms: millis_since(received_at), fanout_ms: 0.0, slowest_shard_ms: 0.0, merge_ms: 0.0 };
         Some(SearchResponse { cache: "hit".to_owned(), timings, ..cached.response.clone() })
@@ -193,11 +197,15 @@ impl ResultCache {
     ) -> Option<Arc<CachedResult>> {
         let reply = shared.get(&lookup.key, deadline).await?;
         lookup.shared_lookup_at = Some(reply.timestamp);
+
         let SharedResult { response, visible_lsns, started_after, expires_at } =
             serde_json::from_slice(&reply.value?).ok()?;
-        let started_at = reply.requested_at.checked_sub(started_after.age_at(reply.timestamp)?)?;
+
+        let age = started_after.age_at(reply.timestamp)?;
+        let started_at = reply.requested_at.checked_sub(age)?;
         let validator =
             self.freshness.validator_since(&lookup.counters, visible_lsns.into_owned(), started_at.into_std())?;
+
         Some(Arc::new(CachedResult { response: response.into_owned(), validator, started_at, expires_at }))
     }
 
@@ -213,9 +221,11 @@ impl ResultCache {
             // A group's known visible LSN applies only to its primary.
             return Ok(None);
         }
+
         let groups = collection_scope.groups_for(&search.scope)?;
         let started_at = Instant::now();
         let validator = self.freshness.validator(&lookup.counters, collection_scope.routing.version, groups);
+
         Ok(validator.map(|validator| PendingResult {
             key: lookup.key,
             profile: search.profile,
@@ -230,13 +240,16 @@ impl ResultCache {
     pub(crate) fn insert(&self, pending: PendingResult, response: &SearchResponse, expires_at: Option<SystemTime>) {
         let PendingResult { key, profile, validator, started_at, shared_lookup_at } = pending;
         let Some(local) = &self.local else { return };
+
         let is_degraded = profile == SearchProfile::Auto && response.plan.profile == Some(SearchProfile::Speed);
         let degraded_expiry = is_degraded.then(|| SystemTime::now() + DEGRADED_RESULT_TTL);
         let expires_at = expires_at.into_iter().chain(degraded_expiry).min();
+
         let is_too_large = response.hits.memory_bytes() > MAX_RESULT_BYTES;
         if is_too_large || !self.freshness.is_valid(&validator, &SessionToken::default()) {
             return;
         }
+
         let cached = CachedResult { response: response.clone(), validator, started_at, expires_at };
         if let (Some(shared), Some(shared_lookup_at)) = (&self.shared, shared_lookup_at)
             && cached.bytes() as usize <= MAX_VALUE_BYTES
@@ -249,11 +262,9 @@ impl ResultCache {
     /// Returns a function that is true until the collection is written through this coordinator. It
     /// is always false if a write is in progress now.
     pub(crate) fn watch_unmodified(&self, collection_scope: &CollectionScope) -> impl Fn() -> bool {
-        let validator = self.freshness.validator(
-            &CounterSet::for_collection(&collection_scope.name),
-            collection_scope.routing.version,
-            [],
-        );
+        let counters = CounterSet::for_collection(&collection_scope.name);
+        let validator = self.freshness.validator(&counters, collection_scope.routing.version, []);
+
         move || validator.as_ref().is_some_and(|validator| self.freshness.is_valid(validator, &SessionToken::default()))
     }
 }
@@ -294,17 +305,20 @@ fn cache_key(collection_scope: &CollectionScope, search: &ValidatedSearch, vecto
         explain: _,
         is_background: _,
     } = search;
+
     // The catalog version also covers the collection's settings and identity (names can be reused).
     let collection_fields = (collection_scope.routing.version, &collection_scope.name);
     let query_fields = (like, k, scope, exclude, filter, min_score, profile, target_recall, ef, exact, overfetch);
     // `Debug` quotes strings and prints numbers exactly, so different values give different text.
     let text = format!("{collection_fields:?} {query_fields:?} {include:?} {offset} {group_by:?} {group_size}");
+
     let mut digest = Sha256::new();
     digest.update((text.len() as u64).to_le_bytes());
     digest.update(text);
     for component in vector.as_slice() {
         digest.update(component.to_le_bytes());
     }
+
     digest.finalize().into()
 }
 
@@ -318,9 +332,10 @@ impl CachedResult {
     fn encode_shared(&self, started_after: ClockReading) -> Vec<u8> {
         let response = Cow::Borrowed(&self.response);
         let visible_lsns = Cow::Borrowed(&self.validator.visible_lsns);
+        let result = SharedResult { response, visible_lsns, started_after, expires_at: self.expires_at };
+
         // Serialization fails only for an expiry before 1970, and such a result is never served.
-        serde_json::to_vec(&SharedResult { response, visible_lsns, started_after, expires_at: self.expires_at })
-            .unwrap_or_default()
+        serde_json::to_vec(&result).unwrap_or_default()
     }
 
     /// Returns the approximate memory footprint in bytes.

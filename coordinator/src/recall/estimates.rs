@@ -47,27 +47,24 @@ impl LiveEstimates {
             target_recall: estimate.target_recall,
             recall: estimate.recall,
         };
+
         below_target.map(to_shortfall).collect()
     }
 
     /// Returns the estimates that are recent and refer to their collection's current settings.
     pub(super) fn current(&self, routing: &RoutingTable) -> Vec<(CollectionName, RecallEstimate)> {
         let estimates = self.lock();
-        let current = estimates.iter().filter(|((name, _), live)| live.is_current(routing, name));
-        let reported = current.filter_map(
-            |((name, SearchClass { profile, filtered }), LiveEstimate { tracker: estimate, .. })| {
-                let reported = RecallEstimate {
-                    profile: *profile,
-                    filtered: *filtered,
-                    target_recall: estimate.target_recall(),
-                    recall: estimate.recall()?,
-                    samples: estimate.searches().round() as u32,
-                    below_target: estimate.is_below_target(),
-                };
-                Some((name.clone(), reported))
-            },
-        );
-        reported.collect()
+
+        let mut current = Vec::new();
+        for ((name, class), live) in estimates.iter() {
+            if live.is_current(routing, name)
+                && let Some(estimate) = live.report(*class)
+            {
+                current.push((name.clone(), estimate));
+            }
+        }
+
+        current
     }
 
     /// Records a live search that returned `found` of its `expected` true nearest neighbours.
@@ -81,13 +78,16 @@ impl LiveEstimates {
     ) -> (RecallTransition, RecallTracker) {
         let mut estimates = self.lock();
         estimates.retain(|(name, _), live| live.is_current(&scope.routing, name));
+
         let live = estimates.entry((scope.name.clone(), class)).or_insert_with(|| LiveEstimate {
             changed_at: scope.collection.changed_at,
             tracker: RecallTracker::new(recall_target(class.profile)),
             updated_at: Instant::now(),
         });
         live.updated_at = Instant::now();
-        (live.tracker.add(found, expected), live.tracker)
+
+        let transition = live.tracker.add(found, expected);
+        (transition, live.tracker)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(CollectionName, SearchClass), LiveEstimate>> {
@@ -96,6 +96,18 @@ impl LiveEstimates {
 }
 
 impl LiveEstimate {
+    /// Returns `None` until the tracker has an estimate.
+    fn report(&self, class: SearchClass) -> Option<RecallEstimate> {
+        Some(RecallEstimate {
+            profile: class.profile,
+            filtered: class.filtered,
+            target_recall: self.tracker.target_recall(),
+            recall: self.tracker.recall()?,
+            samples: self.tracker.searches().round() as u32,
+            below_target: self.tracker.is_below_target(),
+        })
+    }
+
     fn is_current(&self, routing: &RoutingTable, name: &CollectionName) -> bool {
         routing.collection(name).is_some_and(|collection| collection.changed_at == self.changed_at)
             && self.updated_at.elapsed() < MAX_ESTIMATE_AGE

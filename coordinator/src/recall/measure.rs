@@ -59,10 +59,12 @@ impl RecallMonitor {
         let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
         validate_request(request, &scope)?;
         authorize_request(request, &scope)?;
+
         let _memory = Reservation::new(measurement_bytes(request, &scope))?;
         let select = |scope: CollectionScope| async move { self.select_queries(&scope, request, deadline).await };
         let queries = read_in_one_layout(&self.routing_watch, &scope, deadline, select).await?;
         let has_no_queries = queries.is_empty();
+
         let stop_at = started + deadline.saturating_duration_since(started) * 9 / 10;
         let measure = |query| self.measure_query(&scope, request, query, deadline);
         let mut in_flight = stream::iter(queries).map(measure).buffer_unordered(MAX_CONCURRENT_QUERIES);
@@ -70,9 +72,11 @@ impl RecallMonitor {
         while let Ok(Some(measurement)) = timeout_at(stop_at, in_flight.next()).await {
             measurements.push(measurement?);
         }
+
         if measurements.is_empty() && !has_no_queries {
             return Err(RequestError::DeadlineExceeded);
         }
+
         let profiles = request.profiles.iter().enumerate();
         Ok(RecallResponse {
             sampled: measurements.len() as u32,
@@ -96,9 +100,9 @@ impl RecallMonitor {
             (Some(_), SearchScope::Prefix(_) | SearchScope::All) => false,
         };
         let recent = self.recent_queries.newest(scope, request.sample as usize, is_requested);
-        let stored = self
-            .sample_entries(scope, request.namespaces.as_deref(), request.sample - recent.len() as u32, deadline)
-            .await?;
+        let missing = request.sample - recent.len() as u32;
+        let stored = self.sample_entries(scope, request.namespaces.as_deref(), missing, deadline).await?;
+
         let recent = recent.into_iter().map(|query| RecallQuery {
             vector: query.vector,
             search_scope: query.search_scope,
@@ -109,6 +113,7 @@ impl RecallMonitor {
             search_scope: SearchScope::Namespaces(vec![entry.id.namespace.clone()]),
             entry: Some(entry.id),
         });
+
         Ok(recent.chain(stored).collect())
     }
 
@@ -122,6 +127,7 @@ impl RecallMonitor {
     ) -> Result<QueryMeasurement, RequestError> {
         // The permits are shared by all clients, so that measurements cannot starve live searches.
         let _permit = self.measurement_permits.acquire().await;
+
         // With outdated routes, a restart would count toward the measured latency of every search.
         let scope = &scope.refresh(&self.routing_watch)?;
         let search_scope = match request.scope {
@@ -129,13 +135,16 @@ impl RecallMonitor {
             RecallScope::All => SearchScope::All,
         };
         let search = ValidatedSearch::for_recall_measurement(entry, search_scope, request.k as usize);
+
         let exact = ValidatedSearch { exact: true, ..search.clone() };
         let exact = self.probe(scope, &exact, &vector, deadline).await?;
+
         let mut profiles = Vec::with_capacity(request.profiles.len());
         for profile in &request.profiles {
             let search = ValidatedSearch { profile: *profile, ..search.clone() };
             profiles.push(self.probe(scope, &search, &vector, deadline).await?);
         }
+
         Ok(QueryMeasurement { is_recent_query: search.like.is_none(), exact, profiles })
     }
 }
@@ -162,8 +171,10 @@ fn validate_request(request: &RecallRequest, scope: &CollectionScope) -> Result<
     if scope.collection.settings.dimensions.is_none() {
         return Err(RequestError::invalid("", "this collection has no vectors to search"));
     }
+
     let mut errors = Vec::new();
     let mut add_error = |pointer: &str, detail: String| errors.push(FieldError { pointer: pointer.to_owned(), detail });
+
     if !(1..=limits::MAX_RECALL_SAMPLE).contains(sample) {
         add_error("/sample", format!("sample must be 1 to {}, got {sample}", limits::MAX_RECALL_SAMPLE));
     }
@@ -175,10 +186,12 @@ fn validate_request(request: &RecallRequest, scope: &CollectionScope) -> Result<
     {
         add_error("/namespaces", format!("expected 1 to {} namespaces, got {count}", limits::MAX_SEARCH_NAMESPACES));
     }
+
     let distinct: std::collections::BTreeSet<&SearchProfile> = profiles.iter().collect();
     if profiles.is_empty() || distinct.len() < profiles.len() {
         add_error("/profiles", "specify at least one profile, without duplicates".to_owned());
     }
+
     if errors.is_empty() { Ok(()) } else { Err(RequestError::Invalid(errors)) }
 }
 
@@ -187,13 +200,15 @@ fn summarize_profile(profile: SearchProfile, profile_index: usize, measurements:
         let expected = measurement.exact.hits.count();
         // A query with no true neighbours cannot miss any.
         if expected == 0 {
-            1.0
-        } else {
-            f64::from(measurement.profiles[profile_index].hits.count_found(&measurement.exact.hits)) / expected as f64
+            return 1.0;
         }
+
+        let found = measurement.profiles[profile_index].hits.count_found(&measurement.exact.hits);
+        f64::from(found) / expected as f64
     };
     let recalls: Vec<f64> = measurements.iter().map(recall_of).collect();
     let latencies_ms = || measurements.iter().map(|measurement| measurement.profiles[profile_index].duration_ms);
+
     ProfileRecall {
         profile,
         recall: (!recalls.is_empty()).then(|| recalls.iter().sum::<f64>() / recalls.len() as f64),
@@ -210,6 +225,7 @@ fn summarize_profile(profile: SearchProfile, profile_index: usize, measurements:
 fn percentile(values: impl Iterator<Item = f64>, quantile: f64) -> Option<f64> {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
+
     let rank = (values.len() as f64 * quantile).ceil() as usize;
     values.get(rank.saturating_sub(1)).copied()
 }

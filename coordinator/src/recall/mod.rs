@@ -91,6 +91,7 @@ impl RecallMonitor {
     ) -> Result<RecallEstimateList, RequestError> {
         let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
         scope.authorize(AccessScope::All)?;
+
         let estimates = self.estimates.current(&scope.routing).into_iter().filter(|(name, _)| *name == scope.name);
         Ok(RecallEstimateList { estimates: estimates.map(|(_, estimate)| estimate).collect() })
     }

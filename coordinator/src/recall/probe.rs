@@ -35,6 +35,7 @@ impl RecallMonitor {
     ) -> Result<ProbeResult, RequestError> {
         let response = self.searcher.search_uncached(scope, search, vector, deadline).await?;
         let hits = HitDistances::new(response.hits.iter().filter_map(|hit| hit.distance));
+
         Ok(ProbeResult { hits, duration_ms: response.timings.total_ms, ef: response.plan.ef })
     }
 
@@ -59,9 +60,12 @@ impl RecallMonitor {
             is_background: true,
             ..search.clone()
         };
+
         let started = Instant::now();
         let is_unmodified = self.searcher.watch_unmodified(scope);
         let result = self.probe(scope, &exact, vector, deadline).await?;
-        Ok((started.elapsed() < FAST_SEARCH_THRESHOLD || is_unmodified()).then_some(result.hits))
+
+        let is_trusted = started.elapsed() < FAST_SEARCH_THRESHOLD || is_unmodified();
+        Ok(is_trusted.then_some(result.hits))
     }
 }

@@ -38,13 +38,15 @@ impl RecentQueries {
     pub(super) fn record(&self, scope: &CollectionScope, vector: &Vector, search_scope: &SearchScope) {
         let is_large = matches!(search_scope, SearchScope::Namespaces(names) if names.len() > MAX_NAMESPACES);
         let Some(collection) = scope.collection_id().filter(|_| !is_large) else { return };
+
         let mut collections = self.lock();
         let queries = collections.get_or_insert_mut(collection, VecDeque::new);
         let is_full = queries.len() >= QUERIES_PER_COLLECTION;
-        if (is_full && !rand::random_ratio(1, REPLACEMENT_ODDS)) || queries.iter().any(|query| query.vector == *vector)
-        {
+        let is_skipped = is_full && !rand::random_ratio(1, REPLACEMENT_ODDS);
+        if is_skipped || queries.iter().any(|query| query.vector == *vector) {
             return;
         }
+
         queries.truncate(QUERIES_PER_COLLECTION - 1);
         queries.push_front(RecentQuery { vector: vector.clone(), search_scope: search_scope.clone() });
     }

@@ -29,20 +29,25 @@ impl RecallMonitor {
         if search.like.is_none() {
             self.recent_queries.record(&scope, &vector, &search.scope);
         }
+
         // Every miss among the skipped hits shifts a later page, which would understate the recall.
         if search.offset > 0 {
             return;
         }
+
         let strategies = response.plan.strategies;
         let used_index = strategies.quantized + strategies.hnsw + strategies.vchordrq > 0;
         let Some(profile) = response.plan.profile.filter(|_| used_index && response.complete) else { return };
+
         if !rand::random_bool(self.recheck_share.clamp(0.0, 1.0)) || self.workers.has_waiters() {
             return;
         }
         let Ok(permit) = self.recheck_permit.clone().try_acquire_owned() else { return };
+
         let class = SearchClass { profile, filtered: search.filter.is_some() };
         let monitor = Arc::clone(self);
         let found = HitDistances::new(response.hits.iter().filter_map(|hit| hit.distance));
+
         tokio::spawn(async move {
             let _permit = permit;
             let started = Instant::now();
@@ -53,6 +58,7 @@ impl RecallMonitor {
                 Ok(_) => {}
                 Err(error) => tracing::debug!(error = error_chain(&error), "failed to repeat a search exactly"),
             }
+
             sleep((started.elapsed() * RECHECK_DELAY_FACTOR).max(MIN_RECHECK_DELAY)).await;
         });
     }
@@ -65,14 +71,16 @@ impl RecallMonitor {
         found: &HitDistances,
         ground_truth: &HitDistances,
     ) {
-        let (transition, estimate) =
-            self.estimates.add_recheck(scope, class, found.count_found(ground_truth), ground_truth.count() as u32);
+        let found_count = found.count_found(ground_truth);
+        let (transition, estimate) = self.estimates.add_recheck(scope, class, found_count, ground_truth.count() as u32);
+
         let collection = scope.name.as_str();
         let profile = class.profile.as_str();
         let filtered = class.filtered;
         if !filtered {
             self.metrics.recall_samples.with_label_values(&[collection, profile]).inc();
         }
+
         let recall = estimate.recall().unwrap_or_default();
         let target_recall = estimate.target_recall();
         match transition {

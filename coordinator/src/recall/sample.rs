@@ -29,44 +29,54 @@ impl RecallMonitor {
         count: u32,
         deadline: Instant,
     ) -> Result<Vec<SampledEntry>, RequestError> {
-        let search_scope = match namespaces {
-            Some(namespaces) => SearchScope::Namespaces(namespaces.to_vec()),
-            None => SearchScope::All,
-        };
-        let mut shards: Vec<ShardSample> = split_scope_by_shard(scope, &search_scope)?
-            .into_iter()
-            .map(|(route, search_scope)| {
-                let namespaces = match search_scope {
-                    SearchScope::Namespaces(namespaces) => Some(namespaces),
-                    SearchScope::Prefix(_) | SearchScope::All => None,
-                };
-                let estimated_rows = self.statistics.rows(scope.table_shard(route), &scope.name, namespaces.as_deref());
-                // The count may be stale, so a shard that is reported as empty still gets a weight.
-                let weight = estimated_rows.unwrap_or(1).max(1);
-                ShardSample {
-                    target: scope.shard_target(&self.workers, route),
-                    namespaces,
-                    estimated_rows,
-                    weight,
-                    entries: Vec::new(),
-                }
-            })
-            .collect();
+        let mut shards = self.empty_samples(scope, namespaces)?;
+
         loop {
             let sampled_count: usize = shards.iter().map(|shard| shard.entries.len()).sum();
             let weights: Vec<u64> = shards.iter().map(|shard| shard.weight).collect();
             let counts = allocate_by_weight(&weights, count.saturating_sub(sampled_count as u32));
+
             let selected = shards.iter_mut().zip(counts).filter(|(_, additional)| *additional > 0);
             let reads: Vec<_> =
                 selected.map(|(shard, additional)| self.sample_more(shard, additional, deadline)).collect();
             if reads.is_empty() {
                 break;
             }
+
             stream::iter(reads).buffer_unordered(MAX_CONCURRENT_SHARDS).try_collect::<()>().await?;
         }
+
         let mut entries: Vec<SampledEntry> = shards.into_iter().flat_map(|shard| shard.entries).collect();
         entries.shuffle(&mut rand::rng());
         Ok(entries)
+    }
+
+    /// Returns an empty sample for each shard that stores some of `namespaces`.
+    fn empty_samples(
+        &self,
+        scope: &CollectionScope,
+        namespaces: Option<&[Namespace]>,
+    ) -> Result<Vec<ShardSample>, RequestError> {
+        let search_scope = match namespaces {
+            Some(namespaces) => SearchScope::Namespaces(namespaces.to_vec()),
+            None => SearchScope::All,
+        };
+
+        let mut shards = Vec::new();
+        for (route, part) in split_scope_by_shard(scope, &search_scope)? {
+            let namespaces = match part {
+                SearchScope::Namespaces(namespaces) => Some(namespaces),
+                SearchScope::Prefix(_) | SearchScope::All => None,
+            };
+            let estimated_rows = self.statistics.rows(scope.table_shard(route), &scope.name, namespaces.as_deref());
+            // The count may be stale, so a shard that is reported as empty still gets a weight.
+            let weight = estimated_rows.unwrap_or(1).max(1);
+
+            let target = scope.shard_target(&self.workers, route);
+            shards.push(ShardSample { target, namespaces, estimated_rows, weight, entries: Vec::new() });
+        }
+
+        Ok(shards)
     }
 
     /// Grows a shard's sample by `additional` entries. Replaces the whole sample, so that it has no
@@ -80,14 +90,17 @@ impl RecallMonitor {
         let count = shard.entries.len() as u32 + additional;
         let spec =
             EntrySampleSpec { namespaces: shard.namespaces.as_deref(), estimated_rows: shard.estimated_rows, count };
+
         let read =
             |target: ShardTarget| async move { sample_entries(&target.pool, &target.table, spec, deadline).await };
         let (target, entries) =
             read_with_retry(&self.routing_watch, &self.workers, &shard.target, deadline, read).await;
+
         shard.entries = entries.map_err(|error| target.read_error(error))?;
         if shard.entries.len() < count as usize {
             shard.weight = 0;
         }
+
         Ok(())
     }
 }
@@ -110,6 +123,7 @@ fn allocate_by_weight(weights: &[u64], total: u32) -> Vec<u32> {
     if let Ok(distribution) = WeightedIndex::new(weights) {
         distribution.sample_iter(rand::rng()).take(total as usize).for_each(|index: usize| counts[index] += 1);
     }
+
     counts
 }
 

@@ -24,7 +24,9 @@ impl CacheCipher {
     pub fn new(cluster_secret: &str, cluster_id: &str) -> Self {
         let secret = hmac::Key::new(hmac::HMAC_SHA256, cluster_secret.as_bytes());
         let purpose = format!("atoll shared cache {} {cluster_id}", env!("CARGO_PKG_VERSION"));
-        Self(hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&secret, purpose.as_bytes()).as_ref()))
+        let root = hmac::sign(&secret, purpose.as_bytes());
+
+        Self(hmac::Key::new(hmac::HMAC_SHA256, root.as_ref()))
     }
 
     /// Returns the name under which the server stores the value of `key`.
@@ -38,6 +40,7 @@ impl CacheCipher {
         let result =
             self.aead_key(key).seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut value);
         result.expect("values are far below the cipher's limit of 256 GiB");
+
         value.extend(nonce);
         value
     }
@@ -47,6 +50,7 @@ impl CacheCipher {
         let (value, nonce) = ciphertext.split_last_chunk_mut()?;
         let plaintext = self.aead_key(key).open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), value);
         let length = plaintext.ok()?.len();
+
         ciphertext.truncate(length);
         Some(ciphertext)
     }

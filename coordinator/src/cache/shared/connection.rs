@@ -33,10 +33,12 @@ impl Connection {
         if let Some(password) = password {
             info = info.set_password(password);
         }
+
         // Callers apply their own timeouts.
         let config = AsyncConnectionConfig::new().set_response_timeout(None);
         let result = MultiplexedConnection::new_with_config(&info, stream, config).await;
         let (client, driver) = result.map_err(strip_arguments)?;
+
         Ok(Self { client, _driver: Arc::new(AbortOnDropHandle::new(tokio::spawn(driver))) })
     }
 
@@ -45,6 +47,7 @@ impl Connection {
     pub(super) async fn get(&mut self, key: &str) -> io::Result<(Option<Vec<u8>>, u64)> {
         let reply = redis::pipe().get(key).cmd("TIME").query_async(&mut self.client).await;
         let (value, (seconds, micros)): (_, (u64, u64)) = reply.map_err(io::Error::other)?;
+
         Ok((value, seconds.saturating_mul(1_000_000).saturating_add(micros)))
     }
 

@@ -37,6 +37,7 @@ impl RedisConnector {
         let address = RedisAddress::parse(&settings.url).expect("the settings were validated");
         let roots = settings.ca_file.clone().map_or(TrustRoots::System, TrustRoots::File);
         let roots = address.use_tls.then(|| roots.read("cache.shared.ca_file")).transpose()?;
+
         Ok(Self {
             address,
             tls: roots.map(|roots| Arc::new(atoll_common::client_config(roots, None))),
@@ -54,12 +55,14 @@ impl RedisConnector {
         metrics: Metrics,
     ) {
         let at = self.address.host_and_port.as_str();
+
         loop {
             match with_timeout(CONNECT_TIMEOUT, self.connect()).await {
                 Ok(connection) => {
                     if failure.send_replace(None).is_some() {
                         tracing::info!(at, "reconnected to the shared cache");
                     }
+
                     current.send_replace(Some(connection));
                     metrics.cache_shared_connected.set(1);
                     drop(current.subscribe().wait_for(Option::is_none).await);
@@ -67,6 +70,7 @@ impl RedisConnector {
                 }
                 Err(error) => {
                     metrics.cache_shared_failures.inc();
+
                     let error = error_chain(&error);
                     let message = Some(format!("{at}: {error}"));
                     if failure.send_replace(message.clone()) != message {
@@ -78,6 +82,7 @@ impl RedisConnector {
                     }
                 }
             }
+
             sleep(RECONNECT_DELAY).await;
         }
     }
@@ -86,16 +91,20 @@ impl RedisConnector {
     /// server, a read-only replica and missing privileges.
     async fn connect(&self) -> io::Result<Connection> {
         let password = self.read_password().await?;
+
         let stream = TcpStream::connect(&self.address.host_and_port).await?;
         stream.set_nodelay(true)?;
         let stream = match &self.tls {
             Some(tls) => MaybeTlsStream::handshake(stream, tls.clone(), &self.address.host).await?,
             None => MaybeTlsStream::Plain(stream),
         };
+
         let password = password.as_ref().map(ExposeSecret::expose_secret);
         let mut connection = Connection::open(stream, &self.address, password).await?;
+
         with_timeout(self.timeout, connection.put(KEY_PREFIX, b"", RECONNECT_DELAY)).await?;
         with_timeout(self.timeout, connection.get(KEY_PREFIX)).await?;
+
         Ok(connection)
     }
 
@@ -104,7 +113,9 @@ impl RedisConnector {
     async fn read_password(&self) -> io::Result<Option<SecretString>> {
         let Some(path) = &self.password_file else { return Ok(None) };
         let read_error = |error| io::Error::other(format!("failed to read {}: {error}", path.display()));
-        Ok(Some(tokio::fs::read_to_string(path).await.map_err(read_error)?.trim().into()))
+
+        let contents = tokio::fs::read_to_string(path).await.map_err(read_error)?;
+        Ok(Some(contents.trim().into()))
     }
 }
 

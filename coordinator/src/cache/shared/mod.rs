@@ -75,6 +75,7 @@ impl SharedCache {
         let timeout = connector.timeout;
         let (failure_tx, failure) = watch::channel(None);
         let connect_task = tokio::spawn(connector.maintain_connection(connection.clone(), failure_tx, metrics.clone()));
+
         Self(Arc::new(SharedCacheInner {
             cipher,
             timeout,
@@ -98,9 +99,12 @@ impl SharedCache {
         if deadline.saturating_duration_since(requested_at) < self.0.timeout * MIN_TIME_LEFT_FACTOR {
             return None;
         }
+
         let mut connection = self.0.connection.borrow().clone()?;
-        let (ciphertext, cache_us) = self.run_command(connection.get(&self.0.cipher.redis_key(key))).await?;
+        let redis_key = self.0.cipher.redis_key(key);
+        let (ciphertext, cache_us) = self.run_command(connection.get(&redis_key)).await?;
         let local_us = SystemTime::UNIX_EPOCH.elapsed().ok()?.as_micros() as u64;
+
         let value = ciphertext.and_then(|ciphertext| self.0.cipher.decrypt(key, ciphertext));
         Some(SharedCacheReply { value, timestamp: ClockReading { cache_us, local_us }, requested_at })
     }
@@ -109,6 +113,7 @@ impl SharedCache {
     pub fn put(&self, key: &CacheKey, value: Vec<u8>, ttl: Duration) {
         let Some(mut connection) = self.0.connection.borrow().clone() else { return };
         let Ok(permit) = self.0.put_permits.clone().try_acquire_owned() else { return };
+
         let cache = self.clone();
         let redis_key = self.0.cipher.redis_key(key);
         let ciphertext = self.0.cipher.encrypt(key, value);
@@ -128,6 +133,7 @@ impl SharedCache {
                 tracing::info!(error = error_chain(error), "shared cache command failed; reconnecting");
             }
         };
+
         with_timeout(self.0.timeout, command).await.inspect_err(on_error).ok()
     }
 }
