@@ -139,6 +139,8 @@ impl ResultCache {
             return None;
         }
 
+        debug_assert!(search.keyword.is_none(), "the cache key omits the keyword query");
+
         let counters = match &search.scope {
             SearchScope::Namespaces(namespaces) => CounterSet::for_namespaces(&collection_scope.name, namespaces),
             SearchScope::Prefix(_) | SearchScope::All => CounterSet::for_collection(&collection_scope.name),

@@ -158,6 +158,8 @@ impl ExportTask {
 impl ExportProgress {
     /// Records that the shard at `route`, which comes from `routing`, has been exported.
     fn finish(&mut self, routing: &RoutingTable, route: &ShardRoute) {
+        debug_assert!(!self.is_finished(route), "a shard is exported only once");
+
         let new_layout = || FinishedShards { shard_map: routing.shard_map().clone(), range_versions: BTreeMap::new() };
         let finished = self.0.entry(routing.layout_version).or_insert_with(new_layout);
         finished.range_versions.insert(route.shard, route.range_version);

@@ -93,6 +93,8 @@ impl EntryReader {
         page: &PageQuery<'_>,
         options: &ReadOptions,
     ) -> Result<MergedPage, RequestError> {
+        debug_assert!(page.limit >= 2, "the limit includes the extra row that shows a next page");
+
         let shards = self.split_by_shard(scope, selected)?;
         let read = |(target, selected): (ShardTarget, SearchScope)| async move {
             let selected = &selected;

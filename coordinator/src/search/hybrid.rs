@@ -143,6 +143,8 @@ impl Fuser {
     /// Takes a ranking's hits, and returns the rest of its response.
     fn add_ranking(&mut self, ranking: ExecutionResult, method: FusionMethod, weight: f64) -> SearchResponse {
         let ExecutionResult { mut response, groups, .. } = ranking;
+        debug_assert_eq!(response.hits.len(), groups.len(), "a ranking has one group entry per hit");
+
         let scores: Vec<f64> = response.hits.iter().map(|hit| hit.score).collect();
         let contributions = contributions(method, weight, &scores);
 

@@ -262,6 +262,7 @@ impl GroupDriver {
                 }
             }
             CallOutcome::Probed(replica, sent_at, result) => {
+                debug_assert!(self.probing, "at most one probe is in flight");
                 self.probing = false;
                 self.observer.record_probe(replica, result, sent_at);
             }
@@ -275,6 +276,8 @@ impl GroupDriver {
         change: &ReplicationChange,
         result: Result<CommittedCommand, ProposeError>,
     ) {
+        debug_assert!(self.proposing, "at most one proposal is in flight");
+
         self.proposing = false;
         if result.is_ok() {
             self.proposal_failures.reset();

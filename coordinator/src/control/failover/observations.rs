@@ -240,6 +240,11 @@ impl GroupObserver {
     /// Returns the input of the failover state machine. `state` must be the one that was last
     /// passed to `observe`.
     pub(super) fn observations(&self, state: &ReplicationState, now: Instant) -> GroupObservations {
+        debug_assert!(
+            self.state_version.is_some_and(|(version, _)| version == state.changed_at),
+            "the timers refer to the last observed state"
+        );
+
         let reported_at = self.reports.get(&state.primary.worker).map(|latest| latest.requested_at);
         // An absence is measured only up to the primary's latest report. The time since then counts
         // against the primary instead, in `evidence`.

@@ -339,6 +339,19 @@ impl MoveDriver {
     /// Sends `operation` to every group of one side concurrently, and records the combined result. A
     /// failure on one group does not interrupt the others.
     async fn execute(&mut self, routing: &RoutingTable, job: &MoveJob, side: MoveSide, operation: MoveOperation) {
+        debug_assert!(
+            operation != MoveOperation::RetireSchema || self.progress.completed.contains(&MoveOperation::WaitForMarker),
+            "a source is retired only after its last marker has reached the targets"
+        );
+        debug_assert!(
+            operation != MoveOperation::DropRetiredSchema || job.phase.has_switched(),
+            "the source's rows are dropped only after the switch"
+        );
+        debug_assert!(
+            operation != MoveOperation::DropCopy || !job.phase.has_switched(),
+            "after the switch, the copy is the shard"
+        );
+
         let catalog: &Catalog = &routing.catalog;
         let Some(commands) = self.commands(catalog, job, side, operation) else {
             return sleep(RETRY_DELAY).await;
@@ -447,6 +460,12 @@ impl MoveDriver {
 
     /// Proposes the transition to phase `to`.
     async fn advance(&mut self, job: &MoveJob, to: MovePhase, mut phase_result: PhaseResult) {
+        debug_assert!(
+            to != MovePhase::Switching
+                || matches!(self.progress.completed.last(), Some(MoveOperation::TakeOver { .. })),
+            "the switch is proposed only after every target has taken over"
+        );
+
         // Store the longest write pause with every transition, because a new leader cannot measure
         // it. At the switch, the figure excludes the time that this proposal takes to commit.
         phase_result.write_pause_ms = job.write_pause_ms.max(self.write_pause.longest_ms(Instant::now()));

@@ -117,6 +117,11 @@ pub(super) async fn request_candidates(
     batches: &[&ShardBatch],
     target: &ShardTarget,
 ) -> Result<AgentCandidates, ShardError> {
+    debug_assert!(
+        batches.len() == 1 || batches.iter().all(|batch| batch.shards.len() > 1),
+        "a single-shard batch has its own request, because it may follow its shard to a new schema"
+    );
+
     let mut shards = Vec::new();
     let mut tables = Vec::new();
     for batch in batches {
@@ -181,6 +186,8 @@ impl AgentCandidates {
     /// Returns a shard's scan statistics and candidates, or the reason why it needs an exact scan.
     pub(super) fn for_shard(&self, shard: ShardId) -> Result<(&ScannedTable, Vec<&Candidate>), FallbackReason> {
         let response = self.response.as_ref().map_err(|cause| *cause)?;
+        debug_assert_eq!(response.tables.len(), self.shards.len(), "only a response for all requested tables is kept");
+
         let position = self.shards.iter().position(|id| *id == shard).ok_or(FallbackReason::IndexUnavailable)?;
         let scan = response.tables[position].as_ref().map_err(|state| agent::fallback_reason(*state))?;
 

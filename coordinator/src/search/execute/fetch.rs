@@ -199,6 +199,11 @@ pub(crate) fn build_knn_batch<'a>(
     target: &'a ShardTarget,
     candidates: Option<&'a AgentCandidates>,
 ) -> (KnnBatch<'a>, Vec<AgentScan>) {
+    debug_assert!(
+        batch.shards.len() == 1 || !batch.shards.iter().any(|shard| shard.plan.strategy.scans_postgres_index()),
+        "an HNSW or vchordrq scan is alone in its batch"
+    );
+
     let mut tables = Vec::with_capacity(batch.shards.len());
     let mut scans = Vec::with_capacity(batch.shards.len());
     for shard in &batch.shards {
@@ -319,6 +324,7 @@ impl ShardBatch {
         }
 
         if let Ok(fetched) = &result {
+            debug_assert_eq!(fetched.scans.len(), self.shards.len(), "a fetch has one scan entry per shard");
             for (shard, scan) in self.shards.iter_mut().zip(&fetched.scans) {
                 shard.fallback = shard.fallback.or(fallback_cause(scan));
             }

@@ -71,6 +71,8 @@ pub(crate) struct ShardSearch {
 /// Plans a search. Does no I/O.
 pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestError> {
     let SearchContext { searcher, scope, search, reader, .. } = context;
+    debug_assert!(search.exclude.is_sorted(), "the excluded namespaces are sorted, for binary search");
+
     let targets: Vec<_> = split_scope_by_shard(scope, &search.scope)?
         .into_iter()
         .map(|(route, search_scope)| (scope.shard_target(&searcher.workers, route), search_scope))
@@ -111,12 +113,15 @@ pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestErr
         }
     }
 
+    debug_assert_eq!(plan.shards().count(), shard_count, "each shard is in exactly one batch");
     Ok(plan)
 }
 
 /// Adds a shard to its group's open batch, or opens a new one if that is missing or full.
 /// `open_batches` holds positions in `batches`.
 fn add_to_shared_batch(batches: &mut Vec<ShardBatch>, open_batches: &mut BTreeMap<GroupId, usize>, shard: ShardSearch) {
+    debug_assert!(!shard.plan.strategy.scans_postgres_index(), "an HNSW or vchordrq scan is alone in its batch");
+
     let group = shard.target.route.group;
     if let Some(&position) = open_batches.get(&group)
         && batches[position].shards.len() < MAX_BATCH_TABLES

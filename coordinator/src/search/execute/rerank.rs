@@ -34,6 +34,8 @@ struct RankedRow<'a> {
 /// agents return more neighbours, or their shards are scanned exactly if `bounds::widen` returns
 /// `None`. Their `hnsw` and `vchordrq` scans always become exact scans.
 pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Option<HitRanking> {
+    debug_assert!(!plan.batches.iter().any(|batch| batch.is_pending), "every batch is fetched or has failed");
+
     // The inner product's score is the negated distance, like a keyword search's.
     let metric = if context.is_keyword() { Metric::Dot } else { context.scope.collection.settings.metric };
     let limits = context.search.merge_limits(metric);

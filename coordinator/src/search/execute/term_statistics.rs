@@ -118,6 +118,9 @@ pub(super) async fn collect(
 impl ShardBatch {
     /// Records how each of the batch's shards was counted.
     fn mark_counted(&mut self, statistics: BatchStatistics) {
+        debug_assert!(!self.is_counted, "a batch is added to the totals only once");
+        debug_assert_eq!(statistics.fallbacks.len(), self.shards.len(), "a count has one entry per shard");
+
         self.is_counted = true;
 
         // The later phases skip the agent, so that a hung agent delays a search once.
