@@ -446,7 +446,7 @@ async fn bodies_can_be_gzipped() {
     let compressed = client
         .request(Method::POST, &format!("/v1/collections/{collection}/import"))
         .header("content-encoding", "gzip")
-        .body("application/x-ndjson", gzip(&lines));
+        .body("Application/X-NDJSON; charset=utf-8", gzip(&lines));
     assert_eq!(compressed.send().await.expect(200).lines().pop().unwrap()["written"], 50);
 
     let list = json!({"namespace": "gz", "limit": 1000});

@@ -3,6 +3,7 @@
 
 use crate::auth::ApiCaller;
 use crate::fairness::{self, QuotaPermit};
+use crate::http::extract::json::media_type;
 use crate::http::extract::request_options::{caller, reject_preconditions, session};
 use crate::http::extract::uri::{PathParams, QueryParams};
 use crate::http::middleware::revocation::{is_still_authorized, wait_until_revoked};
@@ -21,7 +22,7 @@ use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::{CollectionName, Namespace, StoredMetadata, Vector, error_chain};
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{Extensions, HeaderMap, Version, header};
+use axum::http::{Extensions, HeaderMap, Version};
 use axum::response::Response;
 use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -62,9 +63,7 @@ pub(super) fn start_import(
     source: ImportFormat,
     body: Body,
 ) -> ApiResult<Response> {
-    let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let media_type = content_type.split(';').next().unwrap_or_default().trim();
-    if !matches!(media_type, "application/x-ndjson" | "application/ndjson" | "application/jsonl") {
+    if !matches!(media_type(headers).as_str(), "application/x-ndjson" | "application/ndjson" | "application/jsonl") {
         let detail = "the body must be application/x-ndjson, with one entry per line";
         return Err(Problem::new(ProblemCode::UnsupportedMediaType, detail).into());
     }
