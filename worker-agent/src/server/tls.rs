@@ -48,6 +48,8 @@ pub enum ServerTlsError {
     InvalidCertificate { path: PathBuf, reason: String },
     #[error("failed to write {} for the server", path.display())]
     Copy { path: PathBuf, source: io::Error },
+    #[error("failed to run {}", path.display())]
+    Run { path: PathBuf, source: io::Error },
     #[error(
         "the PostgreSQL in {} was built without TLS support; set postgres.bin to your distribution's \
          PostgreSQL, or remove postgres.tls",
@@ -114,7 +116,7 @@ impl ServerTls {
         command.args(["-C", "ssl_library", "-D"]).arg(self.layout.data_dir()).stdin(Stdio::null());
         clean_environment(&mut command);
 
-        let output = command.output().map_err(copy_error(&binary))?;
+        let output = command.output().map_err(|source| ServerTlsError::Run { path: binary, source })?;
         if output.status.success() && !output.stdout.trim_ascii().is_empty() {
             return Ok(());
         }
