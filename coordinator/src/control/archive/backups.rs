@@ -280,13 +280,14 @@ fn archiving_primaries(catalog: &Catalog) -> Vec<ArchivingPrimary> {
 
 /// Returns the error of a wait for a group's base backup that failed or timed out.
 fn describe_missing_backup(group: &str, status: ArchiveStatus) -> String {
-    if !status.backups.is_empty() {
+    if status.backup_running && !status.backups.is_empty() {
         return format!("group {group} is taking a base backup: retry once `atoll backup status` shows its end");
     }
 
     let cause = status.backup_error.or(status.archive_error);
     let cause = cause.unwrap_or_else(|| "wait for it with `atoll backup base`".to_owned());
-    format!("group {group} has no base backup yet: {cause}")
+    let since = if status.backups.is_empty() { "yet" } else { "since the gap in its WAL archive" };
+    format!("group {group} has no base backup {since}: {cause}")
 }
 
 fn not_archiving(reason: &str) -> Box<Problem> {
