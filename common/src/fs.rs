@@ -102,7 +102,8 @@ pub fn probe_disk(directory: &Path) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Renames a file within its directory, and flushes the directory to disk.
+/// Renames a file or a directory, and flushes the directory that contains `to`. If `from` is in another
+/// directory, a crash can leave both names.
 ///
 /// # Errors
 ///
