@@ -3,6 +3,7 @@
 //! A candidate is a row that an agent's index proposes, with a lower and an upper bound on its
 //! distance.
 
+use super::batch::BatchState;
 use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch, agent};
 use crate::fairness::MemorySize;
 use crate::fairness::memory::Reservation;
@@ -19,6 +20,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use tracing::Instrument;
 
+/// The primaries' candidates for one round, by the batch's position in the plan.
+pub(super) type PrefetchedCandidates = BTreeMap<usize, AgentCandidates>;
+
 /// One agent's candidates for the shards that use its index. Several batches can share them.
 #[derive(Debug, Clone)]
 pub(crate) struct AgentCandidates {
@@ -34,18 +38,18 @@ pub(crate) struct AgentCandidates {
 
 /// Requests candidates from the primaries for all pending batches, and prunes those that cannot be
 /// among the nearest `plan.neighbours` across all responses. A search that allows a partial result
-/// is not pruned. Returns false if the phase had nothing to do.
+/// is not pruned. A batch fails if its request does. Returns `None` if the phase had nothing to do.
 ///
 /// If a search may read standbys, the fetch phase requests the candidates from whichever replica it
 /// tries, so that a hedged request also covers a slow agent.
-pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut SearchPlan) -> bool {
+pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Option<PrefetchedCandidates> {
     if !context.reader.is_primary_only() {
-        return false;
+        return None;
     }
 
     let by_request = batches_per_request(context, plan);
     if by_request.is_empty() {
-        return false;
+        return None;
     }
 
     let requests = by_request.iter().map(|positions| {
@@ -63,16 +67,29 @@ pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut Searc
         bounds::prune(response, threshold);
     }
 
+    let mut prefetched = PrefetchedCandidates::new();
     for (positions, result) in by_request.iter().zip(results) {
-        let (last, others) = positions.split_last().expect("a request has a batch");
-        for position in others {
-            let copy = result.as_ref().cloned().map_err(|error| copy_error(error, &plan.batches[*position]));
-            plan.batches[*position].set_candidates(copy);
+        match result {
+            Ok(candidates) => {
+                let copies = std::iter::repeat_n(candidates, positions.len());
+                prefetched.extend(positions.iter().copied().zip(copies));
+            }
+            Err(error) => fail_batches(plan, positions, error),
         }
-        plan.batches[*last].set_candidates(result);
     }
 
-    true
+    Some(prefetched)
+}
+
+/// Fails the batches at `positions` with the error of their shared request.
+fn fail_batches(plan: &mut SearchPlan, positions: &[usize], error: ShardError) {
+    let (last, others) = positions.split_last().expect("a request has a batch");
+    for position in others {
+        let batch = &mut plan.batches[*position];
+        batch.state = BatchState::Failed(copy_error(&error, batch));
+    }
+
+    plan.batches[*last].state = BatchState::Failed(error);
 }
 
 /// Returns the positions of the batches that need candidates, in one list per request.
@@ -85,7 +102,7 @@ fn batches_per_request(context: &SearchContext<'_>, plan: &SearchPlan) -> Vec<Ve
 
     let mut by_request = BTreeMap::<_, Vec<usize>>::new();
     for (position, batch) in plan.batches.iter().enumerate() {
-        if batch.is_pending && batch.shards.iter().any(ShardSearch::uses_agent_index) {
+        if batch.is_pending() && batch.shards.iter().any(ShardSearch::uses_agent_index) {
             let is_separate = !may_use_lists || batch.shards.len() == 1;
             let key = (batch.lead_target().pool.worker_id(), is_separate.then_some(position));
             by_request.entry(key).or_default().push(position);
@@ -163,18 +180,6 @@ pub(super) async fn request_candidates(
     // Each batch gets a copy.
     let memory = Reservation::new(response.candidates.memory_bytes() * batches.len())?;
     Ok(AgentCandidates { worker, shards, response: Ok(response), _memory: Some(Arc::new(memory)) })
-}
-
-impl ShardBatch {
-    fn set_candidates(&mut self, result: Result<AgentCandidates, ShardError>) {
-        match result {
-            Ok(candidates) => self.candidates = Some(candidates),
-            Err(error) => {
-                self.result = Some(Err(error));
-                self.is_pending = false;
-            }
-        }
-    }
 }
 
 impl AgentCandidates {

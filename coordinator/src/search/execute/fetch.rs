@@ -1,7 +1,8 @@
 //! The fetch phase: reads each pending batch's rows from PostgreSQL in one round trip. A batch is a
 //! set of shards on one group. A *fallback* is an exact scan that replaces an index.
 
-use super::candidates::{self, AgentCandidates};
+use super::batch::BatchState;
+use super::candidates::{self, AgentCandidates, PrefetchedCandidates};
 use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch};
 use crate::postgres::pool::{ShardError, WorkerPool, unless_superseded};
 use crate::postgres::sql::knn;
@@ -58,17 +59,18 @@ pub(super) struct LargeFallback {
 }
 
 /// Fetches all pending batches concurrently, and stores their results.
-pub(super) async fn fetch(context: &SearchContext<'_>, plan: &mut SearchPlan) {
-    let pending = plan.batches.iter().filter(|batch| batch.is_pending);
-    let fetches = pending.map(|batch| {
+pub(super) async fn fetch(context: &SearchContext<'_>, plan: &mut SearchPlan, prefetched: PrefetchedCandidates) {
+    let pending = plan.batches.iter().enumerate().filter(|(_, batch)| batch.is_pending());
+    let fetches = pending.map(|(position, batch)| {
         let plan = &*plan;
+        let prefetched = prefetched.get(&position);
         Box::pin(read_batch(context, batch, move |target, lsn_tracking, deadline| async move {
-            fetch_from_replica(context, plan, batch, &target, lsn_tracking, deadline).await
+            fetch_from_replica(context, plan, batch, prefetched, &target, lsn_tracking, deadline).await
         }))
     });
     let results = join_all(fetches.collect::<Vec<_>>()).instrument(traces::phase("fetch")).await;
 
-    let pending = plan.batches.iter_mut().filter(|batch| batch.is_pending);
+    let pending = plan.batches.iter_mut().filter(|batch| batch.is_pending());
     for (batch, (target, result)) in pending.zip(results) {
         batch.store_result(target, result);
     }
@@ -99,7 +101,8 @@ pub(super) async fn read_batch<T, F: Future<Output = Result<ReadOutput<T>, Shard
         }
     };
 
-    let preference = if batch.result.is_some() { ReplicaPreference::Previous } else { ReplicaPreference::Any };
+    let was_fetched = matches!(batch.state, BatchState::Incomplete(_));
+    let preference = if was_fetched { ReplicaPreference::Previous } else { ReplicaPreference::Any };
     context.reader.read(batch.lead_target(), preference, deadline, read).await
 }
 
@@ -120,11 +123,12 @@ fn batch_deadline(context: &SearchContext<'_>, batch: &ShardBatch) -> Instant {
     }
 }
 
-/// Reads a batch from one replica.
+/// Reads a batch from one replica. `prefetched` is the batch's result of the candidate phase.
 async fn fetch_from_replica(
     context: &SearchContext<'_>,
     plan: &SearchPlan,
     batch: &ShardBatch,
+    prefetched: Option<&AgentCandidates>,
     target: &ShardTarget,
     lsn_tracking: LsnTracking,
     deadline: Instant,
@@ -134,7 +138,7 @@ async fn fetch_from_replica(
 
     let mut candidates = if !batch.shards.iter().any(ShardSearch::uses_agent_index) {
         None
-    } else if let Some(prefetched) = batch.candidates_at(target) {
+    } else if let Some(prefetched) = prefetched.filter(|prefetched| batch.can_use(prefetched, target)) {
         Some(Cow::Borrowed(prefetched))
     } else {
         let requested = Box::pin(candidates::request_candidates(context, plan, &[batch], target)).await?;
@@ -312,14 +316,9 @@ impl FetchResult {
 impl ShardBatch {
     /// Ends the batch's fetch with the `result` of the replica `target`.
     fn store_result(&mut self, target: ShardTarget, result: Result<FetchResult, ShardError>) {
-        self.is_pending = false;
-        self.candidates = None;
-
         // The search keeps the earlier round's rows, and its response is marked as incomplete.
         if self.has_approximate_result() && result.as_ref().is_err_and(is_timeout) {
-            for shard in &mut self.shards {
-                shard.fallback_timed_out = true;
-            }
+            self.accept_incomplete();
             return;
         }
 
@@ -340,16 +339,15 @@ impl ShardBatch {
             }
         }
 
-        self.result = Some(result);
+        self.state = result.map_or_else(BatchState::Failed, BatchState::Fetched);
     }
 
-    /// Returns the result of the candidate phase, if it is valid for the replica `target`.
-    fn candidates_at(&self, target: &ShardTarget) -> Option<&AgentCandidates> {
-        let prefetched = self.candidates.as_ref()?;
+    /// Returns true if the result of the candidate phase is valid for the replica `target`.
+    fn can_use(&self, prefetched: &AgentCandidates, target: &ShardTarget) -> bool {
         let is_same_worker = prefetched.worker == target.pool.worker_id();
         let is_same_schema = target.route.schema == self.lead_target().route.schema;
 
-        (is_same_worker && is_same_schema).then_some(prefetched)
+        is_same_worker && is_same_schema
     }
 
     /// Returns a shard's table at the replica `target`. A single-shard batch follows its shard to a
@@ -371,6 +369,6 @@ impl ShardBatch {
         let is_approximate =
             |shard: &ShardSearch| shard.plan.strategy.scans_postgres_index() || shard.has_stale_statistics;
 
-        self.fetched().is_some() && self.shards.iter().any(is_approximate)
+        matches!(self.state, BatchState::Incomplete(_)) && self.shards.iter().any(is_approximate)
     }
 }

@@ -5,6 +5,7 @@
 //! exact distance, which in a keyword search is the negated BM25 score. See `docs/explanation/search.md`.
 
 mod agent;
+mod batch;
 mod candidates;
 mod fetch;
 mod plan;
@@ -12,8 +13,9 @@ mod rerank;
 mod respond;
 mod term_statistics;
 
+pub(crate) use batch::ShardBatch;
 pub(super) use fetch::build_knn_batch;
-pub(crate) use plan::{SearchPlan, ShardBatch, ShardSearch, plan};
+pub(crate) use plan::{SearchPlan, ShardSearch, plan};
 pub(super) use respond::{short_reason, summarize};
 
 use super::replicas::ReplicaReader;
@@ -96,11 +98,12 @@ pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResul
     }
 
     let ranking = loop {
-        if candidates::get_candidates(context, &mut plan).await {
+        let prefetched = candidates::get_candidates(context, &mut plan).await;
+        if prefetched.is_some() {
             timer.end(SearchPhase::Candidates);
         }
 
-        fetch::fetch(context, &mut plan).await;
+        fetch::fetch(context, &mut plan, prefetched.unwrap_or_default()).await;
         timer.end(SearchPhase::Fetch);
         if plan.split_failed_batches(context) {
             continue;

@@ -1,8 +1,6 @@
 //! The plan phase: chooses each shard's strategy, and groups the shards into round trips.
 
-use super::candidates::AgentCandidates;
-use super::fetch::FetchResult;
-use super::{RowRef, SearchContext, SearchQuery};
+use super::{RowRef, SearchContext, SearchQuery, ShardBatch};
 use crate::postgres::pool::{ShardError, WorkerPool};
 use crate::postgres::sql::knn::{KnnRow, MAX_BATCH_TABLES, Ranking, SearchScope};
 use crate::routing::error::RequestError;
@@ -38,20 +36,6 @@ pub(crate) struct SearchPlan {
     /// The number of the current round, from 1.
     pub(super) round: u32,
     pub(crate) batches: Vec<ShardBatch>,
-}
-
-/// Shards of one group that share a round trip to PostgreSQL, and are in one request to the agent.
-pub(crate) struct ShardBatch {
-    /// At least one shard.
-    pub(crate) shards: Vec<ShardSearch>,
-    /// The primary's candidates for the next fetch.
-    pub(super) candidates: Option<AgentCandidates>,
-    /// The latest usable fetch result, or the error of the statistics phase. `None` before both.
-    pub(crate) result: Option<Result<FetchResult, ShardError>>,
-    /// True if the next round fetches this batch.
-    pub(super) is_pending: bool,
-    /// True once the statistics phase has counted this batch.
-    pub(super) is_counted: bool,
 }
 
 /// One shard's share of a search.
@@ -264,16 +248,16 @@ impl SearchPlan {
     /// Splits each batch whose failure may be due to a single table into one batch per shard, so
     /// that a moved shard is followed and the others succeed. Returns true if any batch was split.
     pub(super) fn split_failed_batches(&mut self, context: &SearchContext<'_>) -> bool {
-        let is_due_to_one_table = |batch: &ShardBatch| match &batch.result {
-            Some(Err(
-                ShardError::StaleBatch { .. } | ShardError::PermissionDenied { .. } | ShardError::Rejected { .. },
-            )) => true,
+        let is_due_to_one_table = |batch: &ShardBatch| match batch.error() {
+            Some(ShardError::StaleBatch { .. } | ShardError::PermissionDenied { .. } | ShardError::Rejected { .. }) => {
+                true
+            }
             // One locked table stalls the whole round trip.
-            Some(Err(
+            Some(
                 ShardError::DeadlineExceeded { .. }
                 | ShardError::StatementTimeout { .. }
                 | ShardError::IndexUnavailable { .. },
-            )) => context.search.partial.allow,
+            ) => context.search.partial.allow,
             _ => false,
         };
 
@@ -283,22 +267,6 @@ impl SearchPlan {
         let did_split = !singles.is_empty();
         self.batches.extend(singles);
         did_split
-    }
-}
-
-impl ShardBatch {
-    fn new(shard: ShardSearch) -> Self {
-        Self { shards: vec![shard], candidates: None, result: None, is_pending: true, is_counted: false }
-    }
-
-    /// Returns the first shard's target, which routes the whole batch.
-    pub(crate) fn lead_target(&self) -> &ShardTarget {
-        &self.shards[0].target
-    }
-
-    /// Returns the latest fetch result. `None` before the first fetch and after a failure.
-    pub(crate) fn fetched(&self) -> Option<&FetchResult> {
-        self.result.as_ref()?.as_ref().ok()
     }
 }
 

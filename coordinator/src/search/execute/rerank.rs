@@ -34,7 +34,7 @@ struct RankedRow<'a> {
 /// agents return more neighbours, or their shards are scanned exactly if `bounds::widen` returns
 /// `None`. Their `hnsw` and `vchordrq` scans always become exact scans.
 pub(super) fn rerank(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Option<HitRanking> {
-    debug_assert!(!plan.batches.iter().any(|batch| batch.is_pending), "every batch is fetched or has failed");
+    debug_assert!(!plan.batches.iter().any(ShardBatch::is_pending), "every batch is fetched or has failed");
 
     // The inner product's score is the negated distance, like a keyword search's.
     let metric = if context.is_keyword() { Metric::Dot } else { context.scope.collection.settings.metric };
@@ -101,7 +101,7 @@ fn prepare_next_round(plan: &mut SearchPlan, incomplete: &[usize], neighbours: O
 
     for position in incomplete {
         let batch = &mut plan.batches[*position];
-        batch.is_pending = true;
+        batch.mark_incomplete();
 
         for shard in &mut batch.shards {
             let keeps_strategy = match shard.strategy() {

@@ -1,5 +1,6 @@
 //! The respond phase: decodes the hits, and reports which shards contributed and how.
 
+use super::batch::BatchState;
 use super::rerank::HitRanking;
 use super::{SearchContext, SearchPlan};
 use crate::fairness::MemorySize;
@@ -21,14 +22,14 @@ use std::time::SystemTime;
 /// of memory always fails the search.
 pub(super) fn check_coverage(context: &SearchContext<'_>, plan: &mut SearchPlan) -> Result<(), RequestError> {
     for batch in &plan.batches {
-        if let Some(Err(ShardError::Memory(error))) = batch.result {
+        if let BatchState::Failed(ShardError::Memory(error)) = batch.state {
             return Err(error.into());
         }
     }
 
     let failures = shard_failures(plan);
     let total = plan.shards().count();
-    let failed_batches = plan.batches.iter().filter(|batch| matches!(batch.result, Some(Err(_))));
+    let failed_batches = plan.batches.iter().filter(|batch| batch.error().is_some());
     let is_resharded = failed_batches
         .flat_map(|batch| &batch.shards)
         .any(|shard| shard.target.is_resharded(&context.searcher.routing_watch));
@@ -36,10 +37,9 @@ pub(super) fn check_coverage(context: &SearchContext<'_>, plan: &mut SearchPlan)
         return Ok(());
     }
 
-    match plan.batches.iter_mut().find_map(|batch| batch.result.take()?.err()) {
-        Some(cause) => Err(RequestError::ShardsFailed { failures, total, cause: Box::new(cause) }),
-        None => Ok(()),
-    }
+    let first_failed = plan.batches.extract_if(.., |batch| batch.error().is_some()).next();
+    let Some(BatchState::Failed(cause)) = first_failed.map(|batch| batch.state) else { return Ok(()) };
+    Err(RequestError::ShardsFailed { failures, total, cause: Box::new(cause) })
 }
 
 /// Returns the response, and the earliest expiry time of a hit. Adds the hits to `memory`.
@@ -131,7 +131,7 @@ pub(crate) fn summarize(plan: &SearchPlan) -> PlanSummary {
     let mut ef = None;
     let mut candidates = 0;
 
-    for batch in plan.batches.iter().filter(|batch| !matches!(batch.result, Some(Err(_)))) {
+    for batch in plan.batches.iter().filter(|batch| batch.error().is_none()) {
         candidates += batch.fetched().map_or(0, |fetched| fetched.nearest.rows.len() as u32);
 
         for shard in &batch.shards {
@@ -160,7 +160,7 @@ pub(crate) fn summarize(plan: &SearchPlan) -> PlanSummary {
 fn shard_failures(plan: &SearchPlan) -> Vec<ShardFailure> {
     let mut failures: Vec<ShardFailure> = Vec::new();
     for batch in &plan.batches {
-        if let Some(Err(error)) = &batch.result {
+        if let Some(error) = batch.error() {
             failures.extend(batch.shards.iter().map(|shard| shard.target.failure(error)));
         }
     }
@@ -173,9 +173,9 @@ fn shard_failures(plan: &SearchPlan) -> Vec<ShardFailure> {
 fn record_metrics(context: &SearchContext<'_>, plan: &SearchPlan) {
     let metrics = &context.searcher.metrics;
     for batch in &plan.batches {
-        match &batch.result {
-            Some(Ok(_)) if context.search.is_background => {}
-            Some(Ok(fetched)) => {
+        match &batch.state {
+            BatchState::Fetched(_) if context.search.is_background => {}
+            BatchState::Fetched(fetched) => {
                 let tail_rows = fetched.nearest.rows.iter().filter(|row| row.is_tail).count();
                 metrics.search_tail_rows.inc_by(tail_rows as u64);
 
@@ -187,12 +187,12 @@ fn record_metrics(context: &SearchContext<'_>, plan: &SearchPlan) {
                     }
                 }
             }
-            Some(Err(error)) => {
+            BatchState::Failed(error) => {
                 for shard in batch.shards.iter().map(|shard| shard.target.route.shard) {
                     tracing::warn!(error = error_chain(error), %shard, "shard omitted from a partial search result");
                 }
             }
-            None => {}
+            BatchState::Planned | BatchState::Counted | BatchState::Incomplete(_) => {}
         }
     }
 }

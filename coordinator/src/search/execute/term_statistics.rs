@@ -17,6 +17,7 @@
 //! and then tries to count the table's rows. If that takes too long as well, the search uses the stale
 //! counts, and its response is not complete.
 
+use super::batch::BatchState;
 use super::fetch::LargeFallback;
 use super::{SearchContext, SearchPlan, ShardBatch, agent, fetch, respond};
 use crate::postgres::pool::ShardError;
@@ -82,7 +83,7 @@ pub(super) async fn collect(
     keyword: &KeywordSearch,
 ) -> Result<TermStatistics, RequestError> {
     let mut totals = keyword.empty_statistics();
-    let needs_count = |batch: &ShardBatch| batch.is_pending && !batch.is_counted;
+    let needs_count = |batch: &ShardBatch| matches!(batch.state, BatchState::Planned);
 
     loop {
         let counts = plan.batches.iter().filter(|batch| needs_count(batch)).map(async |batch| {
@@ -98,10 +99,7 @@ pub(super) async fn collect(
                     totals.add(&statistics.totals);
                     batch.mark_counted(statistics);
                 }
-                Err(error) => {
-                    batch.result = Some(Err(error));
-                    batch.is_pending = false;
-                }
+                Err(error) => batch.state = BatchState::Failed(error),
             }
         }
 
@@ -118,10 +116,10 @@ pub(super) async fn collect(
 impl ShardBatch {
     /// Records how each of the batch's shards was counted.
     fn mark_counted(&mut self, statistics: BatchStatistics) {
-        debug_assert!(!self.is_counted, "a batch is added to the totals only once");
+        debug_assert!(matches!(self.state, BatchState::Planned), "a batch is added to the totals only once");
         debug_assert_eq!(statistics.fallbacks.len(), self.shards.len(), "a count has one entry per shard");
 
-        self.is_counted = true;
+        self.state = BatchState::Counted;
 
         // The later phases skip the agent, so that a hung agent delays a search once.
         for (shard, fallback) in self.shards.iter_mut().zip(statistics.fallbacks) {
