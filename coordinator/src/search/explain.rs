@@ -236,7 +236,7 @@ fn shard_run_stats(
     let fetched = batch.fetched()?;
     let shard = &batch.shards[table];
     let nearest = &fetched.nearest;
-    let scan = fetched.scans[table].as_ref().and_then(|scan| scan.as_ref().ok());
+    let scan = fetched.scans[table].scanned();
     let tail_size = nearest.tail_sizes.iter().find(|(index, _)| *index == table);
 
     Some(ShardRunStats {

@@ -30,8 +30,15 @@ const MAX_UNLIMITED_FALLBACK_COST_US: f64 = 5_000.0;
 /// only explained.
 static EMPTY_CURSOR: Cursor = Cursor { xmax: 0, in_progress: Vec::new() };
 
-/// The agent's scan of a shard's table, or the cause of a fallback. `None` if the agent was not involved.
-type AgentScan = Option<Result<ScannedTable, FallbackReason>>;
+/// The agent's part in the read of a shard's table.
+pub(crate) enum AgentScan {
+    /// The agent was not involved.
+    Skipped,
+    /// The agent's index proposed the candidates.
+    Scanned(ScannedTable),
+    /// The agent's index was unusable, so an exact scan replaced it.
+    Fallback(FallbackReason),
+}
 
 /// The rows that one batch returned.
 pub(crate) struct FetchResult {
@@ -246,13 +253,15 @@ fn table_access<'a>(
     let exact = KnnAccess::Exact(shard.plan.row_path);
 
     match (shard.strategy(), candidates) {
-        (SearchStrategy::Exact, _) => (exact, None),
-        (SearchStrategy::Hnsw { ef }, _) => (KnnAccess::Hnsw(ef), None),
-        (SearchStrategy::Vchordrq, _) => (KnnAccess::Vchordrq(plan.params.confidence()), None),
-        (SearchStrategy::AgentIndex { .. }, None) => (KnnAccess::Candidates(Vec::new(), &EMPTY_CURSOR), None),
+        (SearchStrategy::Exact, _) => (exact, AgentScan::Skipped),
+        (SearchStrategy::Hnsw { ef }, _) => (KnnAccess::Hnsw(ef), AgentScan::Skipped),
+        (SearchStrategy::Vchordrq, _) => (KnnAccess::Vchordrq(plan.params.confidence()), AgentScan::Skipped),
+        (SearchStrategy::AgentIndex { .. }, None) => {
+            (KnnAccess::Candidates(Vec::new(), &EMPTY_CURSOR), AgentScan::Skipped)
+        }
         (SearchStrategy::AgentIndex { .. }, Some(candidates)) => match candidates.for_shard(shard.target.route.shard) {
-            Ok((scan, rows)) => (KnnAccess::Candidates(rows, &scan.cursor), Some(Ok(scan.clone()))),
-            Err(cause) => (exact, Some(Err(cause))),
+            Ok((scan, rows)) => (KnnAccess::Candidates(rows, &scan.cursor), AgentScan::Scanned(scan.clone())),
+            Err(cause) => (exact, AgentScan::Fallback(cause)),
         },
     }
 }
@@ -264,7 +273,7 @@ fn large_fallback(batch: &ShardBatch, scans: &[AgentScan]) -> Option<LargeFallba
     let mut expected_time = Duration::ZERO;
 
     for (shard, scan) in batch.shards.iter().zip(scans) {
-        let Some(reason) = shard.fallback.or(fallback_cause(scan)) else { continue };
+        let Some(reason) = shard.fallback.or(scan.fallback_cause()) else { continue };
         cause = Some(reason);
 
         // An agent that is down reports no row counts, so an unknown cost counts as large.
@@ -280,15 +289,21 @@ fn large_fallback(batch: &ShardBatch, scans: &[AgentScan]) -> Option<LargeFallba
     cause.filter(|_| cost_us > MAX_UNLIMITED_FALLBACK_COST_US).map(|cause| LargeFallback { cause, expected_time })
 }
 
-fn fallback_cause(scan: &AgentScan) -> Option<FallbackReason> {
-    scan.as_ref()?.as_ref().err().copied()
-}
-
 /// Returns true if a read ran out of time or was shed because of load.
 pub(super) fn is_timeout(error: &ShardError) -> bool {
     let is_checkout_timeout = matches!(error, ShardError::Unreachable { source, .. } if source.is::<Elapsed>());
     let is_shed = matches!(error.reason(), "deadline" | "overloaded" | "index_unavailable");
     is_checkout_timeout || (is_shed && !matches!(error, ShardError::Memory(_)))
+}
+
+impl AgentScan {
+    pub(crate) fn scanned(&self) -> Option<&ScannedTable> {
+        if let Self::Scanned(scan) = self { Some(scan) } else { None }
+    }
+
+    fn fallback_cause(&self) -> Option<FallbackReason> {
+        if let Self::Fallback(cause) = self { Some(*cause) } else { None }
+    }
 }
 
 impl FetchResult {
@@ -300,7 +315,7 @@ impl FetchResult {
         started: Instant,
     ) -> Self {
         // The response's bound may stem from the tables of another batch.
-        let uses_candidates = scans.iter().flatten().any(Result::is_ok);
+        let uses_candidates = scans.iter().any(|scan| scan.scanned().is_some());
         let used = candidates.as_deref().filter(|_| uses_candidates);
         let index_bound = used.map_or(f64::INFINITY, |candidates| candidates.checked_bound(&nearest.rows));
         let bound = index_bound.min(nearest.tail_bound);
@@ -325,7 +340,7 @@ impl ShardBatch {
         if let Ok(fetched) = &result {
             debug_assert_eq!(fetched.scans.len(), self.shards.len(), "a fetch has one scan entry per shard");
             for (shard, scan) in self.shards.iter_mut().zip(&fetched.scans) {
-                shard.fallback = shard.fallback.or(fallback_cause(scan));
+                shard.fallback = shard.fallback.or(scan.fallback_cause());
             }
         }
 
