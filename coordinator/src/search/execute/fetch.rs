@@ -291,9 +291,25 @@ fn large_fallback(batch: &ShardBatch, scans: &[AgentScan]) -> Option<LargeFallba
 
 /// Returns true if a read ran out of time or was shed because of load.
 pub(super) fn is_timeout(error: &ShardError) -> bool {
-    let is_checkout_timeout = matches!(error, ShardError::Unreachable { source, .. } if source.is::<Elapsed>());
-    let is_shed = matches!(error.reason(), "deadline" | "overloaded" | "index_unavailable");
-    is_checkout_timeout || (is_shed && !matches!(error, ShardError::Memory(_)))
+    match error {
+        ShardError::DeadlineExceeded { .. }
+        | ShardError::StatementTimeout { .. }
+        | ShardError::Overloaded { .. }
+        | ShardError::IndexUnavailable { .. } => true,
+        // The wait for a connection may have timed out.
+        ShardError::Unreachable { source, .. } => source.is::<Elapsed>(),
+        ShardError::ConnectionLost { .. }
+        | ShardError::InDoubt { .. }
+        | ShardError::Superseded { .. }
+        | ShardError::Memory(_)
+        | ShardError::Stale { .. }
+        | ShardError::StaleBatch { .. }
+        | ShardError::Fenced { .. }
+        | ShardError::Conflict { .. }
+        | ShardError::PermissionDenied { .. }
+        | ShardError::Rejected { .. }
+        | ShardError::MalformedRow { .. } => false,
+    }
 }
 
 impl AgentScan {
