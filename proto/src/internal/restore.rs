@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Internal coordinator endpoint: `POST` takes a [`RestoreReport`] and returns a
-/// [`RestoreInstruction`].
+/// [`RestoreInstruction`]. Until the coordinator has a catalog, `GET` returns the restore's progress.
 pub const RESTORE_PATH: &str = "/internal/v1/restore";
 
 /// The point at which WAL replay stops.

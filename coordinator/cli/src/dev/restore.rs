@@ -2,7 +2,7 @@
 //! first coordinator has restored the catalog.
 
 use super::directory::ClusterDirectory;
-use super::startup::{POLL_INTERVAL, fetch, probe};
+use super::startup::{POLL_INTERVAL, fetch};
 use super::supervisor::Supervisor;
 use super::topology::{Topology, coordinator_name};
 use super::{DevCluster, report_exit};
@@ -10,11 +10,12 @@ use crate::commands::admin::archive::{ARCHIVE_PATH, format_restore};
 use crate::output::error::CommandError;
 use crate::output::print_stderr;
 use atoll_client::Client;
-use atoll_coordinator::control::archive::{NO_AGENT_PREFIX, RECOVERING_PREFIX, RestoreError, RestoreTarget};
+use atoll_coordinator::control::archive::{GroupProgress, RestoreError, RestoreProgress, RestoreTarget};
 use atoll_coordinator::raft::{HEALTH_PATH, PeerHealth};
-use atoll_proto::api::admin::ReadinessResponse;
+use atoll_proto::GroupName;
 use atoll_proto::api::archive::ArchiveOverview;
 use atoll_proto::api::finding::{FindingCode, FindingList};
+use atoll_proto::internal::restore::RESTORE_PATH;
 use indicatif::ProgressBar;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -84,8 +85,8 @@ impl RecoveryArgs {
     }
 }
 
-/// Shows the restore's progress until the first coordinator has a catalog. `public` and `internal` are
-/// clients for its listeners.
+/// Shows the restore's progress until the first coordinator has a catalog. `internal` is a client for
+/// its internal listener.
 ///
 /// # Errors
 /// Returns the coordinator's error if the restore fails. Also fails if the restore stalls, or if
@@ -93,39 +94,35 @@ impl RecoveryArgs {
 pub(super) async fn wait_for_catalog(
     cluster: &DevCluster,
     supervisor: &mut Supervisor,
-    public: &Client,
     internal: &Client,
     spinner: &ProgressBar,
 ) -> Result<(), CommandError> {
     let mut last_activity = Instant::now();
     let mut next_report = Instant::now();
     let mut exits = 0;
-    let mut reported: Vec<String> = Vec::new();
+    let mut reported: Option<RestoreProgress> = None;
 
     while fetch::<PeerHealth>(internal, HEALTH_PATH).await.is_none() {
-        let readiness = probe(public, "/readyz").await.and_then(|response| response.json::<ReadinessResponse>().ok());
-        let progress = readiness.map(|readiness| readiness.reasons).unwrap_or_default();
-        if progress.iter().any(|line| line.starts_with(RECOVERING_PREFIX)) {
+        let progress = fetch::<Option<RestoreProgress>>(internal, RESTORE_PATH).await.flatten();
+        if progress.as_ref().is_some_and(RestoreProgress::is_recovering) {
             last_activity = Instant::now();
         }
 
         if last_activity.elapsed() >= STALL_TIMEOUT {
+            let lines = progress.as_ref().map(RestoreProgress::describe).unwrap_or_default();
             return Err(CommandError::Failed(format!(
                 "the restore has stalled: {}. If a group has no agent, run the command again with more \
                  --workers; otherwise see the logs in {}",
-                progress.join("; "),
+                lines.join("; "),
                 cluster.directory.logs_dir().display()
             )));
         }
 
-        if Instant::now() >= next_report && !progress.is_empty() {
-            for line in progress.iter().filter(|line| !reported.contains(line)) {
-                spinner.suspend(|| print_stderr(line));
-                if let Some(advice) = missing_group_advice(line, &cluster.topology) {
-                    spinner.suspend(|| print_stderr(advice));
-                }
-            }
-            reported = progress;
+        if Instant::now() >= next_report
+            && let Some(progress) = progress
+        {
+            spinner.suspend(|| print_changes(&progress, reported.as_ref(), &cluster.topology));
+            reported = Some(progress);
             next_report = Instant::now() + REPORT_INTERVAL;
         }
 
@@ -145,6 +142,24 @@ pub(super) async fn wait_for_catalog(
 
     spinner.suspend(|| print_stderr("the catalog is restored; starting the workers"));
     Ok(())
+}
+
+/// Prints the parts of `progress` that have changed since the last report, and advice on missing groups.
+fn print_changes(progress: &RestoreProgress, reported: Option<&RestoreProgress>, topology: &Topology) {
+    let reported_lines = reported.map(RestoreProgress::describe).unwrap_or_default();
+    for line in progress.describe().iter().filter(|line| !reported_lines.contains(line)) {
+        print_stderr(line);
+    }
+
+    for (group, state) in &progress.groups {
+        let is_changed = reported.and_then(|reported| reported.groups.get(group)) != Some(state);
+        if is_changed
+            && *state == GroupProgress::NoAgent
+            && let Some(advice) = missing_group_advice(group, topology)
+        {
+            print_stderr(advice);
+        }
+    }
 }
 
 /// Converts the first coordinator's final error. Names `--archive` if the repository is empty.
@@ -176,11 +191,10 @@ pub(super) async fn print_result(client: &Client, command_prefix: &str) {
     }
 }
 
-/// Returns the next step if `line` reports a wait for a group that `topology` lacks. This is not an
-/// error, because the restore may not need that group.
-fn missing_group_advice(line: &str, topology: &Topology) -> Option<String> {
-    let group = line.strip_prefix(NO_AGENT_PREFIX)?;
-    let Some(number) = group.strip_prefix('g').and_then(|number| number.parse::<u16>().ok()) else {
+/// Returns the next step if `topology` lacks a group that the restore waits for. This is not an error,
+/// because the restore may not need that group.
+fn missing_group_advice(group: &GroupName, topology: &Topology) -> Option<String> {
+    let Some(number) = group.as_str().strip_prefix('g').and_then(|number| number.parse::<u16>().ok()) else {
         return Some(format!("atoll dev cannot start group {group}, because it names its groups g1, g2 and so on"));
     };
 

@@ -106,7 +106,7 @@ async fn start_and_wait(
         supervisor.start(cluster.agent_spec(number));
     }
     if cluster.recovery.is_restore() {
-        restore::wait_for_catalog(cluster, supervisor, first, &clients.internal[0], spinner).await?;
+        restore::wait_for_catalog(cluster, supervisor, &clients.internal[0], spinner).await?;
     }
 
     let mut waiter = StartupWaiter {
@@ -260,7 +260,7 @@ fn format_reasons(names_by_reason: &BTreeMap<String, Vec<String>>, coordinator_c
 }
 
 /// Sends a `GET` request. Returns the response, whatever its status, or `None` if none arrives.
-pub(super) async fn probe(client: &Client, path: &str) -> Option<Response> {
+async fn probe(client: &Client, path: &str) -> Option<Response> {
     tokio::time::timeout(PROBE_TIMEOUT, client.request(Method::GET, path).send_unchecked()).await.ok()?.ok()
 }
 

@@ -11,6 +11,7 @@ use atoll_proto::internal::restore::{
     RecoveredData, RecoveryJob, RecoveryState, RecoveryTarget, RestoreInstruction, RestoreReport,
 };
 use atoll_proto::{GroupId, GroupName, WorkerName};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A worker that has not reported for this long is forgotten, and another member of its group takes
@@ -58,7 +59,8 @@ pub enum RestoreStatus {
 }
 
 /// The progress of one group's recovery.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
 pub enum GroupProgress {
     /// No agent of the group has reported.
     NoAgent,

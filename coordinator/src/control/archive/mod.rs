@@ -6,9 +6,9 @@
 mod backups;
 mod restore;
 
-pub use atoll_core::restore::{RestoreError, RestoreTarget};
+pub use atoll_core::restore::{GroupProgress, RestoreError, RestoreTarget};
 pub use backups::ClusterArchive;
-pub use restore::{NO_AGENT_PREFIX, RECOVERING_PREFIX, RestoreDriver, RestoreFlags, RestoreStartError};
+pub use restore::{RestoreDriver, RestoreFlags, RestoreProgress, RestoreStartError};
 
 use crate::agents::AgentClient;
 use atoll_core::routing::RoutingTable;

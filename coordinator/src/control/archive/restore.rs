@@ -13,15 +13,11 @@ use atoll_core::restore::{
 use atoll_proto::GroupName;
 use atoll_proto::internal::restore::{RestoreInstruction, RestoreReport};
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-
-/// The start of each line of [`RestoreDriver::progress`] that describes a running recovery.
-pub const RECOVERING_PREFIX: &str = "recovering group";
-/// The start of each line that reports a group without an agent. The group's name follows.
-pub const NO_AGENT_PREFIX: &str = "waiting for an agent of group ";
 
 const DECIDE_INTERVAL: Duration = Duration::from_millis(500);
 /// The shortest time between 2 log lines about one running recovery.
@@ -66,6 +62,13 @@ pub struct RestoreDriver {
     coordinator: Coordinator,
     /// `None` until the restore starts.
     attempt: Arc<Mutex<Option<RestoreAttempt>>>,
+}
+
+/// The progress of a restore that has started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreProgress {
+    /// Empty until an agent has listed the archive.
+    pub groups: BTreeMap<GroupName, GroupProgress>,
 }
 
 struct RestoreAttempt {
@@ -154,15 +157,9 @@ impl RestoreDriver {
         Some(attempt.planner.record(report, now_ms))
     }
 
-    /// Describes each group's progress, without error details. Returns `None` unless a restore has started.
-    pub fn progress(&self) -> Option<Vec<String>> {
-        let attempt = self.lock();
-        let progress = &attempt.as_ref()?.progress;
-        if progress.is_empty() {
-            return Some(vec!["waiting for an agent to list the archive".to_owned()]);
-        }
-
-        Some(progress.iter().map(|(group, progress)| describe_progress(group, progress)).collect())
+    /// Returns `None` unless a restore has started.
+    pub fn progress(&self) -> Option<RestoreProgress> {
+        self.lock().as_ref().map(|attempt| RestoreProgress { groups: attempt.progress.clone() })
     }
 
     fn check_existing_cluster(&self, request: &RestoreRequest, catalog: &Catalog) -> Result<(), RestoreStartError> {
@@ -215,6 +212,22 @@ impl RestoreDriver {
 
     fn lock(&self) -> MutexGuard<'_, Option<RestoreAttempt>> {
         self.attempt.lock().expect("the planner does not panic")
+    }
+}
+
+impl RestoreProgress {
+    /// Describes each group's progress in one line, without error details.
+    pub fn describe(&self) -> Vec<String> {
+        if self.groups.is_empty() {
+            return vec!["waiting for an agent to list the archive".to_owned()];
+        }
+
+        self.groups.iter().map(|(group, progress)| describe_progress(group, progress)).collect()
+    }
+
+    /// Returns true if a group's recovery is running.
+    pub fn is_recovering(&self) -> bool {
+        self.groups.values().any(|progress| matches!(progress, GroupProgress::Running { .. }))
     }
 }
 
@@ -274,8 +287,8 @@ impl RestoreAttempt {
 
 fn describe_progress(group: &GroupName, progress: &GroupProgress) -> String {
     match progress {
-        GroupProgress::NoAgent => format!("{NO_AGENT_PREFIX}{group}"),
-        GroupProgress::Running { worker, progress } => format!("{RECOVERING_PREFIX} {group} on {worker}: {progress}"),
+        GroupProgress::NoAgent => format!("waiting for an agent of group {group}"),
+        GroupProgress::Running { worker, progress } => format!("recovering group {group} on {worker}: {progress}"),
         GroupProgress::Recovered => format!("group {group} has reached the target"),
         GroupProgress::Failed { .. } => format!("group {group} cannot reach the target"),
     }

@@ -85,7 +85,7 @@ pub fn router(
 /// Builds the router of the internal API until the catalog is available.
 pub fn startup_router(restore: RestoreDriver, secret: ClusterSecret) -> Router {
     let reports: Router = Router::new()
-        .route(RESTORE_PATH, post(restore_report))
+        .route(RESTORE_PATH, post(restore_report).get(restore_progress))
         .route_layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .route_layer(from_fn_with_state(secret, require_secret))
         .route_layer(from_fn(handle_internal))
@@ -191,6 +191,11 @@ fn health(node: &CatalogNode, reachability: AgentReachability) -> Response {
 async fn restore_report(State(restore): State<RestoreDriver>, body: Bytes) -> HandlerResult {
     let instruction = restore.handle_report(parse_json(&body)?).ok_or(CommandRejection::NotInitialized)?;
     Ok(json_response(to_json(&instruction)))
+}
+
+/// Returns the restore's progress while this coordinator starts, or `null` unless a restore has started.
+async fn restore_progress(State(restore): State<RestoreDriver>) -> Response {
+    json_response(to_json(&restore.progress()))
 }
 
 /// Tells an agent with an empty data directory whether to run `initdb`. That discards its recovered

@@ -24,7 +24,11 @@ pub fn startup_router(restore: RestoreDriver) -> Router {
 }
 
 async fn not_ready(State(restore): State<RestoreDriver>) -> Response {
-    let reasons = restore.progress().unwrap_or_else(|| vec![NOT_JOINED_REASON.to_owned()]);
+    let reasons = match restore.progress() {
+        Some(progress) => progress.describe(),
+        None => vec![NOT_JOINED_REASON.to_owned()],
+    };
+
     (StatusCode::SERVICE_UNAVAILABLE, Json(ReadinessResponse { ready: false, reasons })).into_response()
 }
 
