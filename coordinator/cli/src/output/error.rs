@@ -204,27 +204,32 @@ fn request_next_step(error: &RequestError) -> Option<&'static str> {
 }
 
 fn problem_next_step(problem: &ApiError) -> Option<&'static str> {
-    match problem.code.as_str() {
-        "unauthenticated" => Some("pass an API key with --key-file FILE, or set ATOLL_KEY"),
-        "forbidden" => Some(
+    // A coordinator of another version may return an unknown code.
+    let code = ProblemCode::ALL.iter().copied().find(|code| problem.is(*code));
+
+    match code {
+        Some(ProblemCode::Unauthenticated) => Some("pass an API key with --key-file FILE, or set ATOLL_KEY"),
+        Some(ProblemCode::Forbidden) => Some(
             "use an API key with the required permission; to list permissions, run atoll key list with an admin key",
         ),
-        "key-not-found" => Some("list the API keys: atoll key list"),
-        "group-not-found" => Some("list the groups: atoll group list"),
-        "collection-not-found" => Some("list the collections: atoll collection list"),
-        "collection-settings-conflict" => Some("check its current settings: atoll collection show NAME"),
-        "already-exists" | "version-mismatch" => Some("check the stored entry: atoll get NAMESPACE KEY"),
-        "deadline-exceeded" => Some("increase the timeout: --timeout-ms 10000"),
-        "internal" => Some("look for the request id in the coordinator's log"),
-        "no-leader" => Some(
+        Some(ProblemCode::KeyNotFound) => Some("list the API keys: atoll key list"),
+        Some(ProblemCode::GroupNotFound) => Some("list the groups: atoll group list"),
+        Some(ProblemCode::CollectionNotFound) => Some("list the collections: atoll collection list"),
+        Some(ProblemCode::CollectionSettingsConflict) => Some("check its current settings: atoll collection show NAME"),
+        Some(ProblemCode::AlreadyExists | ProblemCode::VersionMismatch) => {
+            Some("check the stored entry: atoll get NAMESPACE KEY")
+        }
+        Some(ProblemCode::DeadlineExceeded) => Some("increase the timeout: --timeout-ms 10000"),
+        Some(ProblemCode::Internal) => Some("look for the request id in the coordinator's log"),
+        Some(ProblemCode::NoLeader) => Some(
             "connect to the leader (atoll coordinator list); if there is none, check that a majority of \
                  coordinators is running: atoll doctor",
         ),
-        "shard-unavailable" if problem.failures.iter().any(|failure| failure.reason == "deadline") => {
+        Some(ProblemCode::ShardUnavailable) if problem.failures.iter().any(|failure| failure.reason == "deadline") => {
             Some("increase the timeout: --timeout-ms 10000; if that does not help, check the cluster: atoll doctor")
         }
-        "shard-unavailable" | "not-enough-replicas" => Some("check the cluster: atoll doctor"),
-        "write-outcome-unknown" => {
+        Some(ProblemCode::ShardUnavailable | ProblemCode::NotEnoughReplicas) => Some("check the cluster: atoll doctor"),
+        Some(ProblemCode::WriteOutcomeUnknown) => {
             Some("check whether the write was applied before you retry it; for an entry: atoll get NAMESPACE KEY")
         }
         _ if problem.retryable => Some("try again in a moment"),

@@ -11,6 +11,7 @@ use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_table, or_dash};
 use atoll_client::Client;
 use atoll_proto::api::admin::{AcceptLossRequest, GroupInfo, SwitchoverRequest};
+use atoll_proto::internal::replication::GroupPhase;
 use atoll_proto::{GroupName, WorkerName};
 use indicatif::ProgressBar;
 use std::time::{Duration, Instant};
@@ -136,7 +137,7 @@ async fn wait_until_steady(
         // Errors are ignored until the deadline, because the coordinator may be restarting.
         let result = require_group(group, client).await;
         if let Ok(current) = &result {
-            let is_steady = current.phase.as_deref() == Some("steady");
+            let is_steady = current.phase.as_deref() == Some(GroupPhase::Steady.name());
             if is_steady && current.generation.0 > previous_generation {
                 bar.finish_and_clear();
                 return result;
