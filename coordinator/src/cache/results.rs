@@ -29,7 +29,7 @@ use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::{Metrics, millis_since};
 use atoll_core::consistency::{CacheValidator, ClockReading, CounterSet, SessionToken, VisibleLsns};
 use atoll_proto::Vector;
-use atoll_proto::api::search::{CachePolicy, Consistency, SearchProfile, SearchResponse, SearchTimings};
+use atoll_proto::api::search::{CacheOutcome, CachePolicy, Consistency, SearchProfile, SearchResponse, SearchTimings};
 use moka::sync::Cache;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -186,7 +186,7 @@ impl ResultCache {
 
         let timings =
             SearchTimings { total_ms: millis_since(received_at), fanout_ms: 0.0, slowest_shard_ms: 0.0, merge_ms: 0.0 };
-        Some(SearchResponse { cache: "hit".to_owned(), timings, ..cached.response.clone() })
+        Some(SearchResponse { cache: CacheOutcome::Hit, timings, ..cached.response.clone() })
     }
 
     /// Fetches a result from the shared cache. Returns `None` if the result might miss a write that

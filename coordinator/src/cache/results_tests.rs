@@ -105,9 +105,9 @@ fn hit_returns_the_response_with_its_own_timings() {
     fixture.insert(&json!({}), None);
     let hit = fixture.get(fixture.lookup(&json!({})).unwrap(), &no_session).unwrap();
     let SearchResponse { cache, timings, .. } = &hit;
-    assert_eq!((cache.as_str(), timings.fanout_ms, timings.slowest_shard_ms), ("hit", 0.0, 0.0));
+    assert_eq!((*cache, timings.fanout_ms, timings.slowest_shard_ms), (CacheOutcome::Hit, 0.0, 0.0));
     assert!(timings.total_ms < 9.0);
-    assert_eq!(SearchResponse { cache: "miss".to_owned(), timings: response().timings, ..hit }, response());
+    assert_eq!(SearchResponse { cache: CacheOutcome::Miss, timings: response().timings, ..hit }, response());
     assert_eq!((fixture.metrics.cache_hits.get(), fixture.metrics.cache_misses.get()), (1, 1));
     assert!((400..2_000).contains(&fixture.cache.bytes()), "{}", fixture.cache.bytes());
 }

@@ -176,6 +176,19 @@ pub enum CachePolicy {
     Bypass,
 }
 
+/// The result of a search's cache lookup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum CacheOutcome {
+    /// The response comes from the cache.
+    Hit,
+    /// The request permitted the cache, but the search was executed.
+    Miss,
+    /// The request bypassed the cache.
+    Bypass,
+}
+
 /// Controls whether a search returns results when some shards fail.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -216,8 +229,8 @@ pub struct SearchResponse {
     pub plan: PlanSummary,
     /// The catalog version that was used to route the search.
     pub catalog_version: CatalogVersion,
-    /// The result of the cache lookup: `hit`, `miss` or `bypass`.
-    pub cache: String,
+    /// The result of the cache lookup.
+    pub cache: CacheOutcome,
     /// The request's session token, if any. With `session` consistency, it is advanced to cover
     /// what this search read.
     pub session: Option<String>,

@@ -12,7 +12,8 @@ use atoll_core::search::plan::{SearchStrategy, UsableIndex};
 use atoll_proto::api::explain::{PhaseExplain, SearchPhase};
 use atoll_proto::api::problem::ShardFailure;
 use atoll_proto::api::search::{
-    CachePolicy, PlanSummary, SearchCoverage, SearchResponse, SearchTimings, ShardCoverage, ShortReason, StrategyCounts,
+    CacheOutcome, CachePolicy, PlanSummary, SearchCoverage, SearchResponse, SearchTimings, ShardCoverage, ShortReason,
+    StrategyCounts,
 };
 use atoll_proto::error_chain;
 use std::time::SystemTime;
@@ -78,8 +79,8 @@ pub(super) fn respond(
     let short_reason = short_reason(hits.len(), search.k, has_all_matches, ranking.cut_by_score);
 
     let cache = match search.cache {
-        CachePolicy::Use => "miss",
-        CachePolicy::Bypass => "bypass",
+        CachePolicy::Use => CacheOutcome::Miss,
+        CachePolicy::Bypass => CacheOutcome::Bypass,
     };
     let response = SearchResponse {
         hits,
@@ -88,7 +89,7 @@ pub(super) fn respond(
         coverage: SearchCoverage { shards: ShardCoverage { total, ok: total - failed, failed }, failures },
         plan: summarize(plan),
         catalog_version: scope.routing.version,
-        cache: cache.to_owned(),
+        cache,
         session: None,
         timings: timings(context, plan, phases),
         explain: None,

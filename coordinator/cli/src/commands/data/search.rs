@@ -12,7 +12,8 @@ use atoll_proto::api::explain::{ExplainRequest, ExplainResponse};
 use atoll_proto::api::filter::Filter;
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::api::search::{
-    CachePolicy, Consistency, Hit, PartialResultPolicy, SearchProfile, SearchRequest, SearchResponse, ShortReason,
+    CacheOutcome, CachePolicy, Consistency, Hit, PartialResultPolicy, SearchProfile, SearchRequest, SearchResponse,
+    ShortReason,
 };
 use atoll_proto::api::text::SearchMode;
 use atoll_proto::types::limits;
@@ -404,7 +405,7 @@ pub(crate) fn format_summary(response: &SearchResponse) -> String {
         }
     }
 
-    if response.cache == "hit" {
+    if response.cache == CacheOutcome::Hit {
         parts.push("from the cache".to_owned());
     }
     parts.push(format!("{:.1} ms", response.timings.total_ms));

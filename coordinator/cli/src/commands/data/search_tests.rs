@@ -139,7 +139,7 @@ fn hits_table_fits_the_terminal_width() {
     );
     let incomplete = SearchResponse { complete: false, short_reason: None, ..sample_response() };
     assert!(format_summary(&incomplete).starts_with("2 hits, better matches may be missing, "));
-    let cached = SearchResponse { cache: "hit".to_owned(), ..response };
+    let cached = SearchResponse { cache: CacheOutcome::Hit, ..response };
     assert!(format_summary(&cached).ends_with(", from the cache, 11.8 ms"));
 }
 
