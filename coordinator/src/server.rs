@@ -23,7 +23,7 @@ use crate::routing::failover_retry::{FailoverWaiter, max_waiting_requests};
 use crate::search::{PlannerStatistics, Searcher, SearcherDeps};
 use crate::telemetry::Metrics;
 use crate::traces::TraceExporter;
-use crate::write::{self, ImportSettings, Writer};
+use crate::write::{self, ImportSettings, Importer, Writer};
 use atoll_common::{LogLevel, ServerConfig, TlsListener};
 use atoll_proto::CoordinatorId;
 use atoll_proto::types::limits;
@@ -248,7 +248,7 @@ async fn serve_until(
 
     let scheduler = RebalanceScheduler::start(node.clone(), app.rebalancer.clone());
     let downtime_monitor = DowntimeMonitor::start(node.clone(), status_cache, app.metrics.clone());
-    let copy_repair = app.writer.start_copy_repair();
+    let copy_repair = app.writer.references().start_copy_repair();
 
     tracing::info!(
         id = %node.id(), cluster = node.routing_table().catalog.cluster_id(), listen = %config.server.listen, "coordinator is serving"
@@ -509,11 +509,11 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         node.clone(),
         workers.clone(),
         freshness,
-        import_settings,
         status_cache.clone(),
         embedders.clone(),
         max_waiting_writes,
     );
+    let importer = Importer::new(&writer, import_settings);
 
     let secret = credentials.cluster.clone();
     let cursors = CursorSigner::new(move || secret.accepted());
@@ -525,6 +525,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         searcher,
         recall,
         writer,
+        importer,
         embedders,
         reader,
         node,

@@ -13,7 +13,7 @@ use crate::read::EntryReader;
 use crate::recall::RecallMonitor;
 use crate::search::Searcher;
 use crate::telemetry::Metrics;
-use crate::write::Writer;
+use crate::write::{Importer, Writer};
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -38,6 +38,7 @@ pub struct AppComponents {
     /// Measures and estimates recall.
     pub recall: Arc<RecallMonitor>,
     pub writer: Writer,
+    pub importer: Importer,
     pub reader: EntryReader,
     pub embedders: Arc<Embedders>,
     pub metrics: Metrics,

@@ -1,11 +1,12 @@
 //! Batch writes. Entries are grouped by shard, and each shard is written concurrently in its own
 //! transaction.
 
+use super::backpressure::throttle_batch;
 use super::capacity::have_committed;
 use super::combine::PendingWrite;
 use super::embed::VectorSlot;
 use super::memory::entry_bytes;
-use super::parts::{Part, PartResult, PartRouter, WriteItems};
+use super::parts::{Part, PartResult, WriteItems};
 use super::validate::EntryFields;
 use super::{WriteOptions, Writer, merge_errors, validate};
 use crate::fairness::memory::{self, Reservation};
@@ -20,6 +21,7 @@ use atoll_proto::api::problem::{FieldError, Problem, ProblemCode};
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, error_chain};
 use std::collections::HashMap;
+use std::slice;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -62,12 +64,12 @@ impl Writer {
             .collect();
 
         let to_row = |entry: NewEntry| {
-            let reached_limit = self.reached_limit(&scope, &entry.namespace);
+            let reached_limit = self.capacity.reached_limit(&scope, &entry.namespace);
             WriteRow { reached_limit, ..to_write_row(entry) }
         };
         let rows: Arc<[WriteRow]> = batch.entries.into_iter().map(to_row).collect();
 
-        let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
+        let copies = self.references.begin_write(&mut scope, options.deadline).await?;
         let parts = self.write_rows(&scope, &ids, &rows, rule, options).await?;
         let shard_count = parts.len();
         let (results, errors) = collect_results(parts, &ids, &rows, needs_vector);
@@ -111,18 +113,18 @@ impl Writer {
         };
 
         let write_part = |part: Part| async move {
-            if let Err(rejection) = self.check_disk_space(scope, &part.target.route)
-                && !have_committed(std::slice::from_ref(&part), options).await
+            if let Err(rejection) = self.capacity.check_disk_space(scope, &part.target.route)
+                && !have_committed(slice::from_ref(&part), options).await
             {
                 return Err(rejection);
             }
 
-            self.check_quorum(&part.target)?;
-            Box::pin(self.throttle_batch(scope, &part.target, part.units.len(), options.deadline)).await;
-            self.write_part(options, part, write).await
+            self.shards.check_quorum(slice::from_ref(&part))?;
+            Box::pin(throttle_batch(&self.agents, scope, &part.target, part.units.len(), options.deadline)).await;
+            self.shards.write_part(options, part, write).await
         };
 
-        PartRouter::new(self, scope, WriteItems::Entries(ids))?.run(write_part).await
+        self.shards.route(scope, WriteItems::Entries(ids))?.run(write_part).await
     }
 }
 

@@ -3,11 +3,12 @@
 //!
 //! The checks use only cached reports, so they cost no round trip and lag by a few seconds.
 
-use super::parts::{Part, PartRouter, WriteItems};
-use super::{WriteOptions, Writer};
+use super::WriteOptions;
+use super::parts::Part;
+use crate::agents::{AgentClient, AgentStatusCache, NamespaceUsageCache};
 use crate::postgres::sql::idempotency::{self, IdempotentPart};
 use crate::routing::error::RequestError;
-use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
 use atoll_core::catalog::Group;
 use atoll_core::routing::ShardRoute;
 use atoll_core::routing::disk_reserve::{MemberDisk, is_group_full};
@@ -17,19 +18,19 @@ use atoll_proto::internal::agent::{DiskSpace, REFERENCE_SCHEMA};
 use atoll_proto::types::quota::QuotaLimit;
 use atoll_proto::{Distribution, Namespace, WorkerId};
 
-impl Writer {
-    /// Returns the result of a capacity check, unless it rejects a retry that will write nothing.
-    pub(super) async fn admit_retry(
-        &self,
-        checked: Result<(), RequestError>,
-        scope: &CollectionScope,
-        items: WriteItems<'_>,
-        options: &WriteOptions,
-    ) -> Result<(), RequestError> {
-        let Err(rejection) = checked else { return Ok(()) };
+/// Checks quotas and disk space. Clones share the cached reports.
+#[derive(Clone)]
+pub(super) struct CapacityChecker {
+    routing_watch: RoutingWatch,
+    status_cache: AgentStatusCache,
+    usage_cache: NamespaceUsageCache,
+}
 
-        let router = PartRouter::new(self, scope, items)?;
-        if have_committed(router.pending(), options).await { Ok(()) } else { Err(rejection) }
+impl CapacityChecker {
+    /// Creates a checker, and starts polling the agents for the namespaces' usage.
+    pub(super) fn start(agents: AgentClient, routing_watch: RoutingWatch, status_cache: AgentStatusCache) -> Self {
+        let usage_cache = NamespaceUsageCache::start(agents, routing_watch.clone());
+        Self { routing_watch, status_cache, usage_cache }
     }
 
     /// Identifies some units of a delete. Returns `None` if the request has no idempotency key.

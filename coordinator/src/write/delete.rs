@@ -5,10 +5,10 @@
 //!
 //! Every group (a primary and its standbys) has a full copy of a *reference* collection. A delete
 //! goes to its *authoritative* copy, which serves reads, and is then propagated to the others.
-//! `begin_reference_write` takes the writer lock for this, and returns `None` for a sharded
+//! `ReferenceWriter::begin_write` takes the writer lock for this, and returns `None` for a sharded
 //! collection.
 
-use super::parts::{Part, PartRouter, WriteItems, select, total_count};
+use super::parts::{Part, WriteItems, select, total_count};
 use super::reference::MatchingIds;
 use super::{WriteOptions, Writer};
 use crate::postgres::pool::{ShardError, WriteOutput};
@@ -85,12 +85,12 @@ impl Writer {
         let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         scope.authorize_namespaces(std::iter::once(namespace))?;
 
-        let copies = self.begin_reference_write(&mut scope, options.deadline).await?;
+        let copies = self.references.begin_write(&mut scope, options.deadline).await?;
 
         let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
             self.delete_part(&target, &buckets, namespace, None, None, options).await
         };
-        let parts = self.write_parts(&scope, WriteItems::Namespace(namespace), options, write).await?;
+        let parts = self.shards.write_parts(&scope, WriteItems::Namespace(namespace), options, write).await?;
 
         let is_replayed = parts.iter().any(|part| part.is_replayed);
         let deleted = total_count(parts, "delete")?;
@@ -120,7 +120,7 @@ impl Writer {
         options: &WriteOptions,
     ) -> Result<u64, RequestError> {
         let filter = Some(filter);
-        let Some(mut copies) = self.begin_reference_write(scope, options.deadline).await? else {
+        let Some(mut copies) = self.references.begin_write(scope, options.deadline).await? else {
             return self.delete_in_turn(scope, namespace, filter, limit, options).await;
         };
 
@@ -133,10 +133,10 @@ impl Writer {
         // a row may no longer match.
         let ids = &authoritative;
         let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
-            let idempotency = self.idempotent_delete(&target, &buckets, options);
+            let idempotency = self.capacity.idempotent_delete(&target, &buckets, options);
             delete::by_ids(&target.pool, &target.table, ids, filter, idempotency, options.deadline).await
         };
-        let parts = self.write_parts(scope, WriteItems::Namespace(namespace), options, write).await?;
+        let parts = self.shards.write_parts(scope, WriteItems::Namespace(namespace), options, write).await?;
         let deleted = total_count(parts, "delete")?;
 
         copies.propagate(&any_copy, options.deadline).await?;
@@ -156,8 +156,8 @@ impl Writer {
         limit: u32,
         options: &WriteOptions,
     ) -> Result<u64, RequestError> {
-        let mut router = PartRouter::new(self, scope, WriteItems::Namespace(namespace))?;
-        router.check_quorum()?;
+        let mut router = self.shards.route(scope, WriteItems::Namespace(namespace))?;
+        self.shards.check_quorum(router.pending())?;
 
         let mut parts = Vec::new();
         let mut remaining = limit;
@@ -167,7 +167,7 @@ impl Writer {
                 self.delete_part(&target, &buckets, namespace, filter, limit, options).await
             };
 
-            let finished = router.run_next(1, |part: Part| self.write_part(options, part, write)).await?;
+            let finished = router.run_next(1, |part: Part| self.shards.write_part(options, part, write)).await?;
 
             for part in finished {
                 remaining = match &part.values {
@@ -194,14 +194,14 @@ impl Writer {
         ids: &[EntryId],
         options: &WriteOptions,
     ) -> Result<u64, RequestError> {
-        let copies = self.begin_reference_write(scope, options.deadline).await?;
+        let copies = self.references.begin_write(scope, options.deadline).await?;
 
         let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
             let ids: Vec<EntryId> = select(ids, &units).into_iter().cloned().collect();
-            let idempotency = self.idempotent_delete(&target, &units, options);
+            let idempotency = self.capacity.idempotent_delete(&target, &units, options);
             delete::by_ids(&target.pool, &target.table, &ids, None, idempotency, options.deadline).await
         };
-        let parts = self.write_parts(scope, WriteItems::Entries(ids), options, write).await?;
+        let parts = self.shards.write_parts(scope, WriteItems::Entries(ids), options, write).await?;
         let deleted = total_count(parts, "delete")?;
 
         if let Some(copies) = copies {
@@ -226,7 +226,7 @@ impl Writer {
         let idempotency = if shares_limit {
             options.idempotent_part(buckets)
         } else {
-            self.idempotent_delete(target, buckets, options)
+            self.capacity.idempotent_delete(target, buckets, options)
         };
         let deadline = options.deadline;
 

@@ -9,7 +9,7 @@
 //! 2. **Route** (`parts`). Divide the write into parts. A part is rejected before it is sent if its
 //!    group lacks a quorum (`quorum_check`, except for imports) or disk space (`capacity`, except for
 //!    deletes).
-//! 3. **Commit** (`write_with_retry`). Send the parts, usually concurrently. Small writes may share a
+//! 3. **Commit** (`shard`). Send the parts, usually concurrently. Small writes may share a
 //!    transaction (`combine`). A part is retried across shard moves and failovers, and routed again
 //!    after resharding.
 //!    - If the coordinator crashes, any subset of the parts may have committed. PostgreSQL rolls
@@ -26,50 +26,59 @@
 //! step 2, and are propagated to the other copies before the response. See `reference`.
 //!
 //! A *cutover* is the end of a move, during which the shard rejects writes (it is *fenced*).
+//!
+//! [`Writer`] and [`Importer`] prepare the requests. They do not call each other, and share 3 types,
+//! which are independent of one another:
+//!
+//! - `CapacityChecker` checks quotas and disk space.
+//! - [`ReferenceWriter`] takes the writer lock, and propagates a write to the other copies.
+//! - `ShardWriter` routes the parts and commits them.
 
 mod backpressure;
 mod batch;
 mod capacity;
 mod combine;
-mod commit_pipeline;
 mod delete;
 mod embed;
 mod import;
-mod import_line;
 pub(crate) mod json_size;
-mod lines;
 mod memory;
 mod options;
 mod parts;
 mod quorum_check;
 mod reference;
 mod retry;
+mod shard;
 mod single;
 mod update;
 mod validate;
 
-use crate::agents::{AgentClient, AgentStatusCache, NamespaceUsageCache};
+use crate::agents::{AgentClient, AgentStatusCache};
 use crate::consistency::FreshnessTracker;
 use crate::embedding::Embedders;
 use crate::fairness::SharedQuota;
-use crate::postgres::pool::{ShardError, TCP_USER_TIMEOUT, WorkerPools, WriteOutput};
+use crate::postgres::pool::{TCP_USER_TIMEOUT, WorkerPools};
 use crate::raft::CatalogNode;
 use crate::routing::error::RequestError;
-use crate::routing::failover_retry::{FAILOVER_WAIT_TIMEOUT, FailoverWaiter, WaitPermit, no_primary_error};
-use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, Relocation, RoutingWatch, ShardTarget};
-use crate::routing::worker_span;
-use atoll_core::consistency::{CounterSet, GroupPosition};
-use atoll_core::routing::retry::{RetryAction, WriteKind};
-use atoll_proto::{Durability, Lsn};
-pub use import::{ImportFormat, ImportSettings, ImportState, check_import_line};
+use crate::routing::failover_retry::FailoverWaiter;
+use crate::routing::scope::{CollectionScope, RoutingWatch};
+use atoll_proto::types::limits;
+use capacity::{CapacityChecker, have_committed};
+use combine::WriteCombiner;
+use embed::{VectorSlot, fill_vectors};
+pub use import::{ImportFormat, ImportSettings, ImportState, Importer, check_import_line};
 pub use options::{WriteOptions, WriteSession};
-use retry::into_fenced;
+use parts::WriteItems;
+pub use reference::ReferenceWriter;
+use shard::ShardWriter;
 pub use single::Precondition;
 pub(crate) use single::merge_patch;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Mutex;
 use tokio::time::Instant;
+
+/// Time allowed for embedding the texts of a request that has no `X-Timeout-Ms`.
+const DEFAULT_EMBEDDING_TIMEOUT: Duration = Duration::from_millis(limits::MAX_DEADLINE_MS);
 
 /// Returns an upper bound on how long a write with an unknown outcome may still take effect, given
 /// the longest request timeout. The write can sit in a socket buffer first, and then run for its
@@ -83,25 +92,15 @@ pub fn max_write_lifetime(max_timeout: Duration) -> Duration {
     statements.saturating_add(TCP_USER_TIMEOUT + SAFETY_MARGIN)
 }
 
-/// Executes writes.
-#[derive(Clone)]
+/// Executes batches, single-entry writes, updates and deletes.
 pub struct Writer {
-    node: CatalogNode,
     routing_watch: RoutingWatch,
-    workers: Arc<WorkerPools>,
-    freshness: FreshnessTracker,
-    import_settings: ImportSettings,
-    status_cache: AgentStatusCache,
-    usage_cache: NamespaceUsageCache,
     embedders: Arc<Embedders>,
-    /// Writers to reference collections queue here first, so that only one of them occupies a
-    /// connection while waiting for the writer lock.
-    reference_mutex: Arc<Mutex<()>>,
-    copy_failures: Arc<reference::CopyFailures>,
-    /// Limits the number of writes that wait for a cutover or a failover.
-    wait_permits: SharedQuota,
-    failover: FailoverWaiter,
-    combiner: combine::WriteCombiner,
+    agents: AgentClient,
+    capacity: CapacityChecker,
+    references: ReferenceWriter,
+    shards: ShardWriter,
+    combiner: WriteCombiner,
 }
 
 impl Writer {
@@ -114,153 +113,64 @@ impl Writer {
         node: CatalogNode,
         workers: Arc<WorkerPools>,
         freshness: FreshnessTracker,
-        import_settings: ImportSettings,
         status_cache: AgentStatusCache,
         embedders: Arc<Embedders>,
         max_waiting: usize,
     ) -> Self {
         let routing_watch = node.watch_routing();
+        let agents = AgentClient::new(node.client().clone());
         let wait_permits = SharedQuota::new(max_waiting);
         let failover = FailoverWaiter::new(routing_watch.clone(), workers.clone(), wait_permits.clone());
-        let usage_cache = NamespaceUsageCache::start(AgentClient::new(node.client().clone()), routing_watch.clone());
 
-        Self {
-            node,
-            routing_watch,
-            workers,
-            freshness,
-            import_settings,
-            status_cache,
-            usage_cache,
-            embedders,
-            reference_mutex: Arc::default(),
-            copy_failures: Arc::default(),
-            wait_permits,
-            failover,
-            combiner: combine::WriteCombiner::default(),
+        let capacity = CapacityChecker::start(agents.clone(), routing_watch.clone(), status_cache.clone());
+        let references = ReferenceWriter::new(node, workers.clone(), status_cache.clone(), failover.clone());
+        let shards = ShardWriter::new(routing_watch.clone(), workers, status_cache, freshness, failover, wait_permits);
+
+        Self { routing_watch, embedders, agents, capacity, references, shards, combiner: WriteCombiner::default() }
+    }
+
+    /// Returns the writer of reference collections, which also repairs and compares their copies.
+    pub fn references(&self) -> &ReferenceWriter {
+        &self.references
+    }
+
+    /// Calls [`fill_vectors`] for a request with a deadline. Embedding can take much longer
+    /// than a write, so its duration is added to a deadline that the client did not set.
+    async fn fill_request_vectors(
+        &self,
+        scope: &mut CollectionScope,
+        slots: Vec<VectorSlot<'_>>,
+        options: &mut WriteOptions,
+    ) -> Result<(), RequestError> {
+        if scope.collection.settings.embedder.is_none() {
+            return Ok(());
         }
-    }
 
-    /// Resolves `target` again in the latest routing table. Returns it unchanged if that fails.
-    fn refresh_target(&self, target: ShardTarget) -> ShardTarget {
-        target.refresh(&self.routing_watch, &self.workers).unwrap_or(target)
-    }
-
-    /// Records a commit's LSN in the request's session, and for the result cache.
-    fn record_commit(&self, session: &WriteSession, target: &ShardTarget, lsn: Lsn) {
-        let group = target.route.group;
-        let position = GroupPosition { generation: target.route.group_generation, lsn };
-
-        // The current version is at least as new as the one that resolved `target`.
-        session.record_write(group, position, self.routing_watch.borrow().version);
-
-        // An unflushed write's LSN can be ahead of commits that are not visible yet. See
-        // `VisibleLsnTracker`.
-        if target.table.settings.durability != Durability::Ephemeral {
-            self.freshness.record_visible_lsn(group, position);
+        let started = Instant::now();
+        let deadline = if options.has_client_deadline { options.deadline } else { started + DEFAULT_EMBEDDING_TIMEOUT };
+        fill_vectors(&self.embedders, scope, slots, Some(deadline)).await?;
+        if !options.has_client_deadline {
+            options.deadline += started.elapsed();
         }
-    }
-}
 
-/// The options for one shard's part of a write.
-struct ShardWriteOptions<'a> {
-    session: &'a WriteSession,
-    wait_permit: &'a WaitPermit,
-    deadline: Instant,
-    kind: WriteKind,
-}
-
-/// Runs one shard's write, and retries it where that is safe and may succeed: after a deadlock,
-/// once after a connection failure, after a shard move and after a failover. It does not follow a
-/// resharded shard: the caller checks the error with [`Writer::needs_rerouting`].
-///
-/// The write counters in `counters` let the result cache detect the write. They show it as in
-/// progress from before it is sent until its outcome is known. On success, its LSN is added to the
-/// session.
-async fn write_with_retry<T, F: Future<Output = Result<WriteOutput<T>, ShardError>>>(
-    writer: &Writer,
-    options: ShardWriteOptions<'_>,
-    counters: CounterSet,
-    target: &ShardTarget,
-    write: impl Fn(ShardTarget) -> F,
-) -> Result<T, ShardError> {
-    let ShardWriteOptions { session, wait_permit, deadline, kind } = options;
-    let write_guard = writer.freshness.begin_write(counters);
-    let cutover_deadline = deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT);
-    let failover_deadline = deadline.min(Instant::now() + FAILOVER_WAIT_TIMEOUT);
-
-    // The target may be stale, because embedding text or waiting for the writer lock took time.
-    let mut target = target.clone();
-    if writer.failover.has_route_changed(&target) {
-        target = writer.refresh_target(target);
+        // Shards may have moved meanwhile, or the collection may have been dropped.
+        *scope = scope.refresh(&self.routing_watch)?;
+        Ok(())
     }
 
-    // During a failover, the old primary would reject the write or drop the connection partway.
-    if writer.failover.is_failing_over(&target) {
-        let Some(new_target) = writer.failover.wait_for_primary(&target, failover_deadline, wait_permit).await else {
-            write_guard.mark_outcome_known();
-            return Err(no_primary_error(&target));
-        };
-        target = new_target;
+    /// Returns the result of a capacity check, unless it rejects a retry that will write nothing.
+    async fn admit_retry(
+        &self,
+        checked: Result<(), RequestError>,
+        scope: &CollectionScope,
+        items: WriteItems<'_>,
+        options: &WriteOptions,
+    ) -> Result<(), RequestError> {
+        let Err(rejection) = checked else { return Ok(()) };
+
+        let router = self.shards.route(scope, items)?;
+        if have_committed(router.pending(), options).await { Ok(()) } else { Err(rejection) }
     }
-
-    let mut in_doubt_error = None;
-    let mut attempts = 0;
-    let result = loop {
-        attempts += 1;
-        let error = match worker_span::sql("write", &target).finish(write(target.clone()).await) {
-            Ok(output) => break Ok(output),
-            Err(error) if writer.needs_rerouting(&target, &error) => break Err(error),
-            Err(error) => error,
-        };
-
-        match writer.retry_action(kind, &target, &error, attempts) {
-            RetryAction::Resend => {}
-            RetryAction::AwaitPrimary => {
-                match writer.failover.wait_for_primary(&target, failover_deadline, wait_permit).await {
-                    Some(new_target) => target = new_target,
-                    None => break Err(error),
-                }
-
-                // The wait has its own deadline, so it does not count as an attempt.
-                attempts -= 1;
-                if in_doubt_error.is_none() && error.outcome_unknown() {
-                    in_doubt_error = Some(error);
-                }
-            }
-            RetryAction::RefreshRoute => target = writer.refresh_target(target),
-            RetryAction::FollowShard => {
-                if !wait_permit.try_acquire(&writer.wait_permits) {
-                    break Err(into_fenced(error));
-                }
-
-                match target.follow_move(&writer.routing_watch, &writer.workers, cutover_deadline).await {
-                    Relocation::Found(new_target) => target = new_target,
-                    Relocation::MoveInProgress(same) => {
-                        target = same;
-                        attempts -= 1;
-                    }
-                    Relocation::NotFound => break Err(error),
-                    Relocation::TimedOut => break Err(into_fenced(error)),
-                }
-            }
-            RetryAction::Fail => break Err(error),
-        }
-    };
-
-    // If an earlier attempt's outcome is unknown, report that: it may have committed.
-    let result = result.map_err(|error| in_doubt_error.unwrap_or(error));
-    if !result.as_ref().is_err_and(ShardError::outcome_unknown) {
-        write_guard.mark_outcome_known();
-    }
-    let WriteOutput { value, lsn } = result?;
-
-    writer.failover.record_success(&target);
-    if let Some(lsn) = lsn {
-        writer.record_commit(session, &target, lsn);
-    }
-
-    Ok(value)
 }
 
 /// Merges the per-shard errors of a write to `shard_count` shards. An unknown outcome takes
@@ -292,6 +202,7 @@ fn merge_errors(errors: Vec<RequestError>, shard_count: usize) -> Option<Request
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::postgres::pool::ShardError;
     use atoll_proto::ShardId;
     use atoll_proto::api::problem::{ProblemCode, ShardFailure};
 

@@ -1,6 +1,5 @@
 //! The per-request options of a write, and the session token that it returns.
 
-use super::ShardWriteOptions;
 use crate::postgres::sql::idempotency::{IdempotentPart, IdempotentRequest};
 use crate::routing::failover_retry::WaitPermit;
 use atoll_core::consistency::{GroupPosition, SessionToken};
@@ -38,6 +37,14 @@ impl WriteOptions {
     pub(super) fn idempotent_part<'a>(&'a self, units: &'a [Unit]) -> Option<IdempotentPart<'a>> {
         self.idempotency.as_ref().map(|request| IdempotentPart { request, units, is_disk_full: false })
     }
+}
+
+/// The options for one shard's part of a write.
+pub(super) struct ShardWriteOptions<'a> {
+    pub(super) session: &'a WriteSession,
+    pub(super) wait_permit: &'a WaitPermit,
+    pub(super) deadline: Instant,
+    pub(super) kind: WriteKind,
 }
 
 /// Builds the response's session token as the shards commit.

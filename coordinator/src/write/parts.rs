@@ -1,11 +1,11 @@
 //! Divides a write into one *part* per shard, and routes a part again if resharding has replaced its
 //! shard. A part is a set of [`Unit`]s that one transaction writes.
 
-use super::{WriteOptions, Writer, merge_errors, write_with_retry};
-use crate::postgres::pool::{ShardError, WriteOutput};
+use super::merge_errors;
+use crate::postgres::pool::WorkerPools;
 use crate::postgres::sql::idempotency::IdempotentOutcome;
 use crate::routing::error::RequestError;
-use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
 use crate::traces;
 use atoll_core::consistency::CounterSet;
 use atoll_core::routing::ShardRoute;
@@ -17,12 +17,12 @@ use atoll_proto::{Namespace, ShardId};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tokio::time::Instant;
 use tracing::Instrument;
 
 /// Tracks the unwritten parts of a write, and the routing snapshot that they were derived from.
 pub(super) struct PartRouter<'a> {
-    writer: &'a Writer,
+    routing_watch: &'a RoutingWatch,
+    workers: &'a WorkerPools,
     scope: CollectionScope,
     items: WriteItems<'a>,
     /// A namespace's parts are in bucket order.
@@ -65,7 +65,8 @@ pub(super) struct PartResult<T> {
 impl<'a> PartRouter<'a> {
     /// Routes all of `items` by the routing snapshot of `scope`.
     pub(super) fn new(
-        writer: &'a Writer,
+        routing_watch: &'a RoutingWatch,
+        workers: &'a WorkerPools,
         scope: &CollectionScope,
         items: WriteItems<'a>,
     ) -> Result<Self, RequestError> {
@@ -75,14 +76,9 @@ impl<'a> PartRouter<'a> {
         };
         let units: Vec<Unit> = (0..).take(unit_count).collect();
 
-        let mut router = Self { writer, scope: scope.clone(), items, pending: Vec::new() };
+        let mut router = Self { routing_watch, workers, scope: scope.clone(), items, pending: Vec::new() };
         router.pending = router.route(&units)?;
         Ok(router)
-    }
-
-    /// Fails if any pending part's group has too few replicas to acknowledge a write.
-    pub(super) fn check_quorum(&self) -> Result<(), RequestError> {
-        self.pending.iter().try_for_each(|part| self.writer.check_quorum(&part.target))
     }
 
     /// Returns true if every unit has a result.
@@ -161,7 +157,7 @@ impl<'a> PartRouter<'a> {
         }
         unwritten.sort_unstable();
 
-        self.scope = self.scope.refresh(&self.writer.routing_watch)?;
+        self.scope = self.scope.refresh(self.routing_watch)?;
         self.pending = self.route(&unwritten)?;
         Ok(())
     }
@@ -213,44 +209,7 @@ impl<'a> PartRouter<'a> {
     }
 
     fn new_part(&self, route: &ShardRoute, units: Vec<Unit>, counters: CounterSet) -> Part {
-        Part { target: self.scope.shard_target(&self.writer.workers, route), units: units.into(), counters }
-    }
-}
-
-impl Writer {
-    /// Writes `items` on all of their shards concurrently. Writes nothing if one of their groups has
-    /// too few replicas. `write` makes one attempt to write some units.
-    pub(super) async fn write_parts<T, F: Future<Output = Result<WriteOutput<IdempotentOutcome<T>>, ShardError>>>(
-        &self,
-        scope: &CollectionScope,
-        items: WriteItems<'_>,
-        options: &WriteOptions,
-        write: impl Fn(ShardTarget, Arc<[Unit]>) -> F,
-    ) -> Result<Vec<PartResult<T>>, RequestError> {
-        let router = PartRouter::new(self, scope, items)?;
-        router.check_quorum()?;
-
-        let write = &write;
-        router.run(|part: Part| self.write_part(options, part, write)).await
-    }
-
-    /// Writes one part, with the retries of `write_with_retry`.
-    pub(super) async fn write_part<T, F: Future<Output = Result<WriteOutput<IdempotentOutcome<T>>, ShardError>>>(
-        &self,
-        options: &WriteOptions,
-        part: Part,
-        write: impl Fn(ShardTarget, Arc<[Unit]>) -> F,
-    ) -> Result<PartOutcome<T>, RequestError> {
-        let Part { target, units, counters } = part;
-        let attempt = |target: ShardTarget| write(target, units.clone());
-
-        match write_with_retry(self, options.for_shard(), counters, &target, attempt).await {
-            Ok(outcome) => Ok(PartOutcome::Finished(outcome)),
-            Err(error) if self.needs_rerouting(&target, &error) && Instant::now() < options.deadline => {
-                Ok(PartOutcome::Resharded)
-            }
-            Err(error) => Err(target.write_error(error)),
-        }
+        Part { target: self.scope.shard_target(self.workers, route), units: units.into(), counters }
     }
 }
 
@@ -286,6 +245,7 @@ pub(super) fn total_count(parts: Vec<PartResult<u64>>, operation: &'static str) 
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::postgres::pool::ShardError;
     use atoll_proto::api::problem::{ProblemCode, ShardFailure};
 
     fn total(results: Vec<Result<Vec<u64>, RequestError>>) -> Result<u64, RequestError> {

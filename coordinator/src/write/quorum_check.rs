@@ -3,9 +3,9 @@
 //! Such a write would commit on the primary, wait for standbys until its deadline, and end with an
 //! unknown outcome. Rejecting it before it is sent gives the client a definite failure.
 
-use super::Writer;
+use crate::agents::AgentStatusCache;
 use crate::routing::error::RequestError;
-use crate::routing::scope::ShardTarget;
+use crate::routing::scope::{RoutingWatch, ShardTarget};
 use atoll_proto::api::problem::{FieldError, ProblemCode};
 use atoll_proto::internal::replication::{ReplicaId, ReplicationState};
 use atoll_proto::internal::server_issue::ServerIssue;
@@ -15,46 +15,46 @@ use std::collections::BTreeSet;
 /// An agent that has been unresponsive for this long is considered down rather than restarting.
 const DOWN_THRESHOLD_SECONDS: u64 = 10;
 
-impl Writer {
-    /// Fails if `target` requires quorum durability and its group cannot provide it, because too
-    /// few workers are available or a setting on the primary is unsafe. Uses only cached agent
-    /// statuses.
-    pub(super) fn check_quorum(&self, target: &ShardTarget) -> Result<(), RequestError> {
-        let catalog = self.routing_watch.borrow().catalog.clone();
-        let Some(group) = catalog.groups.get(&target.route.group) else { return Ok(()) };
-        if target.table.settings.durability != Durability::Quorum {
-            return Ok(());
-        }
-
-        let status_cache = &self.status_cache;
-        let is_unsafe =
-            |issue: &ServerIssue| issue.corrected_seconds_ago.is_none() && issue.kind.blocks_quorum_writes();
-        if status_cache.status(group.primary).is_some_and(|status| status.issues.iter().any(is_unsafe)) {
-            return Err(not_enough_replicas_error(format!(
-                "nothing was written: a PostgreSQL setting on the primary of group {} makes quorum writes unsafe; \
-                 `atoll doctor` names the setting",
-                target.route.group_name
-            )));
-        }
-
-        let Some(state) = &group.replication else { return Ok(()) };
-        let unresponsive_seconds = |worker| status_cache.unresponsive_seconds(worker);
-        let statuses = status_cache.member_statuses([&state.primary.worker]);
-        let is_quorum_lost =
-            statuses.values().any(|status| lacks_quorum(state, &status.report.streaming, unresponsive_seconds));
-
-        // If the group has no serving primary, the write waits for the failover instead.
-        if !is_quorum_lost || !status_cache.has_primary(state) {
-            return Ok(());
-        }
-
-        let detail = format!(
-            "this attempt wrote nothing: a write to group {} must reach {} workers, but too few are available; start the \
-             workers that are down (`atoll group list`), or see `atoll group accept-loss --help` if their data is lost",
-            target.route.group_name, state.write_quorum
-        );
-        Err(not_enough_replicas_error(detail))
+/// Fails if `target` requires quorum durability and its group cannot provide it, because too
+/// few workers are available or a setting on the primary is unsafe. Uses only cached agent
+/// statuses.
+pub(super) fn check_quorum(
+    routing_watch: &RoutingWatch,
+    status_cache: &AgentStatusCache,
+    target: &ShardTarget,
+) -> Result<(), RequestError> {
+    let catalog = routing_watch.borrow().catalog.clone();
+    let Some(group) = catalog.groups.get(&target.route.group) else { return Ok(()) };
+    if target.table.settings.durability != Durability::Quorum {
+        return Ok(());
     }
+
+    let is_unsafe = |issue: &ServerIssue| issue.corrected_seconds_ago.is_none() && issue.kind.blocks_quorum_writes();
+    if status_cache.status(group.primary).is_some_and(|status| status.issues.iter().any(is_unsafe)) {
+        return Err(not_enough_replicas_error(format!(
+            "nothing was written: a PostgreSQL setting on the primary of group {} makes quorum writes unsafe; \
+             `atoll doctor` names the setting",
+            target.route.group_name
+        )));
+    }
+
+    let Some(state) = &group.replication else { return Ok(()) };
+    let unresponsive_seconds = |worker| status_cache.unresponsive_seconds(worker);
+    let statuses = status_cache.member_statuses([&state.primary.worker]);
+    let is_quorum_lost =
+        statuses.values().any(|status| lacks_quorum(state, &status.report.streaming, unresponsive_seconds));
+
+    // If the group has no serving primary, the write waits for the failover instead.
+    if !is_quorum_lost || !status_cache.has_primary(state) {
+        return Ok(());
+    }
+
+    let detail = format!(
+        "this attempt wrote nothing: a write to group {} must reach {} workers, but too few are available; start the \
+         workers that are down (`atoll group list`), or see `atoll group accept-loss --help` if their data is lost",
+        target.route.group_name, state.write_quorum
+    );
+    Err(not_enough_replicas_error(detail))
 }
 
 fn not_enough_replicas_error(detail: String) -> RequestError {

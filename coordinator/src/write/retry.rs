@@ -1,36 +1,7 @@
 //! Translates shard errors for the write retry policy in [`atoll_core::routing::retry`].
 
-use super::Writer;
 use crate::postgres::pool::ShardError;
-use crate::routing::scope::ShardTarget;
-use atoll_core::routing::retry::{self, FailedWrite, RetryAction, WriteFailure, WriteKind};
-
-impl Writer {
-    /// Returns the action to take after attempt number `attempts` failed at `target`.
-    pub(super) fn retry_action(
-        &self,
-        kind: WriteKind,
-        target: &ShardTarget,
-        error: &ShardError,
-        attempts: u32,
-    ) -> RetryAction {
-        let failover_may_help = self.failover.failover_may_help(target, error);
-        let action = retry::decide(FailedWrite { kind, failure: classify(error), attempts, failover_may_help });
-
-        debug_assert!(
-            action == RetryAction::Fail || kind == WriteKind::Idempotent || !error.outcome_unknown(),
-            "a write that may have committed is resent only if it is idempotent"
-        );
-        action
-    }
-
-    /// Returns true if a write had no effect because resharding has replaced its shard. Retrying at
-    /// `target` cannot succeed, so the write must be routed again.
-    pub(super) fn needs_rerouting(&self, target: &ShardTarget, error: &ShardError) -> bool {
-        matches!(error, ShardError::Stale { .. } | ShardError::Fenced { .. } | ShardError::Unreachable { .. })
-            && target.is_resharded(&self.routing_watch)
-    }
-}
+use atoll_core::routing::retry::WriteFailure;
 
 /// Converts a missing-table error into a fenced-shard error, for a write that can no longer wait
 /// for a move's cutover (the shard's switch to its new group). Other errors are returned unchanged.
@@ -38,7 +9,8 @@ pub(super) fn into_fenced(error: ShardError) -> ShardError {
     if let ShardError::Stale { worker } = error { ShardError::Fenced { worker } } else { error }
 }
 
-fn classify(error: &ShardError) -> WriteFailure {
+/// Returns the kind of failure, on which the policy decides.
+pub(super) fn classify(error: &ShardError) -> WriteFailure {
     match error {
         ShardError::Conflict { .. } => WriteFailure::Conflict,
         ShardError::Unreachable { .. } => WriteFailure::Unreachable,
@@ -62,6 +34,7 @@ fn classify(error: &ShardError) -> WriteFailure {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use atoll_core::routing::retry::{self, FailedWrite, RetryAction, WriteKind};
 
     /// Returns whether a non-idempotent and an idempotent write are resent to the next primary.
     fn is_resent(error: &ShardError) -> [bool; 2] {

@@ -79,7 +79,7 @@ impl Writer {
             return Err(RequestError::Invalid(errors));
         }
 
-        let capacity = self.check_disk_space(&scope, scope.route(&id.namespace, id.key.as_str())?);
+        let capacity = self.capacity.check_disk_space(&scope, scope.route(&id.namespace, id.key.as_str())?);
         self.admit_retry(capacity, &scope, WriteItems::Entries(slice::from_ref(id)), options).await?;
         let bytes = entry_bytes(value.as_deref(), Some(&metadata), &tags, &scope.collection.settings);
         let _memory = Reservation::new(bytes)?;
@@ -97,7 +97,7 @@ impl Writer {
             ttl_seconds,
             created_at: None,
             restored: None,
-            reached_limit: self.reached_limit(&scope, &id.namespace),
+            reached_limit: self.capacity.reached_limit(&scope, &id.namespace),
         };
         let rule = match precondition {
             Precondition::None => WriteRule::Upsert,
@@ -161,9 +161,9 @@ impl Writer {
 
         let route = scope.route(&id.namespace, id.key.as_str())?;
         let capacity = if can_add_bytes(&patch) {
-            self.check_room_for_update(&scope, &id.namespace, slice::from_ref(route))
+            self.capacity.check_room_for_update(&scope, &id.namespace, slice::from_ref(route))
         } else {
-            self.check_disk_space(&scope, route)
+            self.capacity.check_disk_space(&scope, route)
         };
         self.admit_retry(capacity, &scope, WriteItems::Entries(slice::from_ref(id)), options).await?;
         let tags = patch.tags.as_deref().unwrap_or_default();
@@ -215,7 +215,7 @@ impl Writer {
         let if_match = precondition.required_etag("delete")?;
 
         let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
-            let idempotency = self.idempotent_delete(&target, &units, options);
+            let idempotency = self.capacity.idempotent_delete(&target, &units, options);
             delete::one(&target.pool, &target.table, id, if_match, idempotency, options.deadline).await
         };
         let outcome = self.write_one(&mut scope, id, options, write).await?;
@@ -251,9 +251,9 @@ impl Writer {
         write: impl Fn(ShardTarget, Arc<[Unit]>) -> F,
     ) -> Result<Option<T>, RequestError> {
         let ids = slice::from_ref(id);
-        let copies = self.begin_reference_write(scope, options.deadline).await?;
+        let copies = self.references.begin_write(scope, options.deadline).await?;
 
-        let mut parts = self.write_parts(scope, WriteItems::Entries(ids), options, write).await?;
+        let mut parts = self.shards.write_parts(scope, WriteItems::Entries(ids), options, write).await?;
         debug_assert!(parts.len() <= 1, "an entry is written by at most one part");
         let outcome = parts.pop().expect("a write of one entry has one part").values?.pop();
 

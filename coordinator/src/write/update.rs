@@ -47,12 +47,12 @@ impl Writer {
         check_patch(patch, settings)?;
 
         let routes = scope.routes(AccessScope::Namespace(namespace))?;
-        let capacity = self.check_room_for_update(&scope, namespace, routes);
+        let capacity = self.capacity.check_room_for_update(&scope, namespace, routes);
         self.admit_retry(capacity, &scope, WriteItems::Namespace(namespace), options).await?;
 
         // Every copy of a reference collection must get the same rows, so list them first.
         // `any_copy` adds the matches that an interrupted update left in the other copies.
-        let mut copies = self.begin_reference_write(&mut scope, options.deadline).await?;
+        let mut copies = self.references.begin_write(&mut scope, options.deadline).await?;
         let max_matches = Some(MAX_UPDATE_ENTRIES + 1);
         let matches = match &mut copies {
             Some(copies) => Some(copies.matching_ids(namespace, Some(filter), max_matches, options.deadline).await?),
@@ -79,7 +79,7 @@ impl Writer {
             let idempotency = options.idempotent_part(&buckets);
             update::by_filter(&target.pool, &target.table, update, &buckets, idempotency, options.deadline).await
         };
-        let parts = self.write_parts(&scope, WriteItems::Namespace(namespace), options, write).await?;
+        let parts = self.shards.write_parts(&scope, WriteItems::Namespace(namespace), options, write).await?;
         let updated = total_updated(parts)?;
 
         if let (Some(copies), Some(MatchingIds { any_copy, .. })) = (copies, &matches) {

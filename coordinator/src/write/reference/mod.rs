@@ -16,19 +16,22 @@
 //! Copies can differ without a stale mark if a crash or a cancellation interrupts steps 2 to 4, or if
 //! the outcome of step 2 is unknown. The client's retry propagates the rows again. Without a retry,
 //! the difference stays invisible to reads. A checksum comparison finds it before the oldest group is
-//! removed, unless that group is lost ([`Writer::diverged_copies_on_removal`]).
+//! removed, unless that group is lost ([`ReferenceWriter::diverged_copies_on_removal`]).
 //!
 //! The catalog's side of the protocol is in `coordinator/core/src/catalog/apply/reference_copies.rs`.
 
 mod repair;
 
-use super::Writer;
+use super::quorum_check::check_quorum;
+use crate::agents::AgentStatusCache;
 use crate::fairness::{chunk_ranges, memory};
-use crate::postgres::pool::ShardError;
+use crate::postgres::pool::{ShardError, WorkerPools};
 use crate::postgres::sql::reference::WriterLock;
 use crate::postgres::sql::{delete, read, reference};
+use crate::raft::CatalogNode;
 use crate::routing::error::RequestError;
-use crate::routing::scope::{CollectionScope, ShardTarget, read_with_retry};
+use crate::routing::failover_retry::FailoverWaiter;
+use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget, read_with_retry};
 use crate::routing::worker_span;
 use atoll_core::catalog::{CatalogCommand, CommandOutcome};
 use atoll_core::filter::Expr;
@@ -39,6 +42,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
@@ -61,9 +65,23 @@ const SYNC_CHUNK_BYTES: usize = 4 * 1024 * 1024;
 /// Up to this many rows are copied at once, without a query for their sizes.
 const MAX_UNMEASURED_ROWS: usize = 4;
 
+/// Keeps the copies of reference collections equal. Clones share all state.
+#[derive(Clone)]
+pub struct ReferenceWriter {
+    node: CatalogNode,
+    routing_watch: RoutingWatch,
+    workers: Arc<WorkerPools>,
+    status_cache: AgentStatusCache,
+    failover: FailoverWaiter,
+    /// Writers queue here first, so that only one of them occupies a connection while waiting for the
+    /// writer lock.
+    mutex: Arc<tokio::sync::Mutex<()>>,
+    copy_failures: Arc<CopyFailures>,
+}
+
 /// Holds a reference collection's writer lock, and tracks which copies the write has reached.
 pub(super) struct ReferenceWriteGuard<'a> {
-    writer: &'a Writer,
+    writer: &'a ReferenceWriter,
     collection: CollectionId,
     authoritative: ShardTarget,
     /// The secondary copies that have not failed during this write.
@@ -87,7 +105,7 @@ pub(super) struct MatchingIds {
 
 /// The time at which each group's copy last failed an operation.
 #[derive(Debug, Default)]
-pub(super) struct CopyFailures(Mutex<BTreeMap<GroupId, Instant>>);
+struct CopyFailures(Mutex<BTreeMap<GroupId, Instant>>);
 
 impl CopyFailures {
     fn record(&self, group: GroupId) {
@@ -100,10 +118,28 @@ impl CopyFailures {
     }
 }
 
-impl Writer {
+impl ReferenceWriter {
+    pub(super) fn new(
+        node: CatalogNode,
+        workers: Arc<WorkerPools>,
+        status_cache: AgentStatusCache,
+        failover: FailoverWaiter,
+    ) -> Self {
+        let routing_watch = node.watch_routing();
+        Self {
+            node,
+            routing_watch,
+            workers,
+            status_cache,
+            failover,
+            mutex: Arc::default(),
+            copy_failures: Arc::default(),
+        }
+    }
+
     /// Acquires the writer lock for a client's write, or returns `None` for a sharded collection.
     /// Checks the quorum first, so that a write that cannot succeed does not block others.
-    pub(super) async fn begin_reference_write(
+    pub(super) async fn begin_write(
         &self,
         scope: &mut CollectionScope,
         deadline: Instant,
@@ -111,10 +147,11 @@ impl Writer {
         if scope.collection.settings.distribution == Distribution::Reference
             && let Some(authoritative) = scope.routing.reference()
         {
-            self.check_quorum(&scope.shard_target(&self.workers, authoritative))?;
+            let target = scope.shard_target(&self.workers, authoritative);
+            check_quorum(&self.routing_watch, &self.status_cache, &target)?;
         }
 
-        self.lock_reference_collection(scope, deadline).await
+        self.lock(scope, deadline).await
     }
 
     /// Acquires the writer lock. Returns `None` for a sharded collection, or for one that was
@@ -122,7 +159,7 @@ impl Writer {
     ///
     /// Also updates `scope` to the latest routing table, because groups may have been added,
     /// removed or failed over during the wait.
-    pub(super) async fn lock_reference_collection(
+    pub(super) async fn lock(
         &self,
         scope: &mut CollectionScope,
         deadline: Instant,
@@ -131,7 +168,7 @@ impl Writer {
             return Ok(None);
         }
 
-        let mutex_wait = timeout_at(deadline, self.reference_mutex.clone().lock_owned());
+        let mutex_wait = timeout_at(deadline, self.mutex.clone().lock_owned());
         let Ok(mutex_guard) = mutex_wait.await else { return Err(RequestError::DeadlineExceeded) };
 
         let expected_id = scope.collection_id();
@@ -188,13 +225,13 @@ impl Writer {
     ///
     /// A write that is in flight during the removal cannot be propagated, and fails with a retryable
     /// error. The pause only avoids that error, so a lock that is not granted in time is skipped.
-    pub async fn with_reference_writes_paused<T>(&self, group: GroupId, removal: impl Future<Output = T>) -> T {
+    pub async fn with_writes_paused<T>(&self, group: GroupId, removal: impl Future<Output = T>) -> T {
         let routing = self.routing_watch.borrow().clone();
         let Some(route) = routing.reference().filter(|route| route.group == group) else { return removal.await };
 
         let pool = self.workers.pool(&route.primary);
         let deadline = Instant::now() + REMOVAL_PAUSE_TIMEOUT;
-        let _mutex_guard = timeout_at(deadline, self.reference_mutex.lock()).await;
+        let _mutex_guard = timeout_at(deadline, self.mutex.lock()).await;
 
         let mut locks = Vec::new();
         for (id, collection) in &routing.catalog.collections {
@@ -398,7 +435,8 @@ impl ReferenceWriteGuard<'_> {
             let until = now + secondary_timeout(remaining, now - self.locked_at, is_stale, failed_recently);
 
             // The group may have failed over since the lock was acquired.
-            let target = self.writer.refresh_target(secondary.clone());
+            let latest = secondary.refresh(&self.writer.routing_watch, &self.writer.workers);
+            let target = latest.unwrap_or_else(|| secondary.clone());
             let response = operation(target.clone(), until);
 
             async move {

@@ -7,7 +7,7 @@
 //!
 //! The protocol is described in `coordinator/core/src/catalog/apply/reference_copies.rs`.
 
-use super::{ReferenceWriteGuard, Writer};
+use super::{ReferenceWriteGuard, ReferenceWriter};
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::reference;
 use crate::raft::LeaderTasks;
@@ -56,7 +56,7 @@ struct CopyPair {
     copy: ShardTarget,
 }
 
-impl Writer {
+impl ReferenceWriter {
     /// Starts the tasks that repair stale copies while this coordinator is the leader.
     pub fn start_copy_repair(&self) -> LeaderTasks {
         let writer = self.clone();
@@ -86,7 +86,7 @@ impl Writer {
             }
 
             // A concurrent write causes a brief difference, so compare again under the writer lock.
-            let Some(guard) = self.lock_reference_collection(&mut pair.scope, deadline).await? else { continue };
+            let Some(guard) = self.lock(&mut pair.scope, deadline).await? else { continue };
             let is_match = pair.checksums_match(deadline).await;
             guard.release().await;
             if !is_match? {
@@ -158,7 +158,7 @@ impl Writer {
         // Copy in small chunks, because writers are blocked meanwhile and rows may be large.
         for ids in ids.chunks(ROWS_PER_LOCK) {
             let deadline = Instant::now() + PAGE_TIMEOUT;
-            let Some(guard) = self.lock_reference_collection(&mut pair.scope, deadline).await? else { break };
+            let Some(guard) = self.lock(&mut pair.scope, deadline).await? else { break };
             let result = guard.sync_copy(pair.copy.route.group, ids, Instant::now() + LOCKED_SYNC_TIMEOUT).await;
             guard.release().await;
             result?;
@@ -180,7 +180,7 @@ impl ReferenceWriteGuard<'_> {
 }
 
 /// Repairs a copy, retrying with backoff until it is in sync or no longer exists.
-async fn repair_with_retry(writer: Writer, permits: Arc<Semaphore>, copy: CopyId) {
+async fn repair_with_retry(writer: ReferenceWriter, permits: Arc<Semaphore>, copy: CopyId) {
     let (collection, group) = copy;
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
 

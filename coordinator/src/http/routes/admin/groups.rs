@@ -120,7 +120,7 @@ pub(crate) async fn remove(
 
         // The reference copies that will serve reads next may differ without being marked stale, if
         // a writer crashed between two copies.
-        app.writer.diverged_copies_on_removal(id, deadline).await?
+        app.writer.references().diverged_copies_on_removal(id, deadline).await?
     };
     for (collection, group) in stale_copies {
         let groups = BTreeSet::from([group]);
@@ -131,7 +131,7 @@ pub(crate) async fn remove(
     if lost {
         removal.await?;
     } else {
-        app.writer.with_reference_writes_paused(id, removal).await?;
+        app.writer.references().with_writes_paused(id, removal).await?;
     }
 
     tracing::info!(group = name, %id, "group removed");

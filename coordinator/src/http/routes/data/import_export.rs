@@ -95,7 +95,7 @@ impl ImportTask {
         let max_idle = idle_timeout(&app);
 
         // Set if the coordinator stops reading the body. It replaces the generic I/O error that the
-        // writer sees.
+        // importer sees.
         let abort_reason = OnceLock::new();
         // The idle timeout runs only while waiting for input, not while a batch is being committed.
         let body = stream::unfold(body.into_data_stream(), |mut body| async {
@@ -124,7 +124,7 @@ impl ImportTask {
             }
         };
         let (state, result) =
-            Box::pin(app.writer.import(&collection, session, &caller.grant, source, pin!(body), progress)).await;
+            Box::pin(app.importer.import(&collection, session, &caller.grant, source, pin!(body), progress)).await;
         let result = match abort_reason.into_inner() {
             Some(reason) => Err(reason),
             None => result,

@@ -4,7 +4,7 @@
 //! therefore never run concurrently: the earlier one could commit last, especially if it is
 //! retried.
 
-use super::import::ImportState;
+use super::ImportState;
 use crate::fairness::ImportThrottle;
 use crate::fairness::memory::Reservation;
 use crate::routing::error::RequestError;

@@ -7,15 +7,23 @@
 //!
 //! Only committed rows count as written, and an interrupted import can be resent in full.
 
+mod commit_pipeline;
+mod lines;
+mod normalize;
+
+use super::backpressure::throttle_import;
 use super::batch::to_write_row;
-use super::commit_pipeline::{CommitOutcome, CommitPipeline, IdHashes};
-use super::embed::VectorSlot;
-use super::import_line;
-use super::lines::{InputLine, LineSplitter};
+use super::capacity::CapacityChecker;
+use super::embed::{VectorSlot, fill_vectors};
 use super::memory::{reserve_line, vector_bytes};
-use super::parts::{Part, PartOutcome, PartRouter, WriteItems, select};
+use super::options::ShardWriteOptions;
+use super::parts::{Part, PartOutcome, WriteItems, select};
+use super::reference::ReferenceWriter;
+use super::shard::ShardWriter;
 use super::validate::EntryFields;
-use super::{ShardWriteOptions, WriteSession, Writer, merge_errors, validate, write_with_retry};
+use super::{WriteSession, Writer, merge_errors, validate};
+use crate::agents::AgentClient;
+use crate::embedding::Embedders;
 use crate::fairness::ImportThrottle;
 use crate::fairness::memory::{LARGE_REQUEST_BYTES, Reservation, outside_worker_thread};
 use crate::postgres::pool::ShardError;
@@ -25,7 +33,7 @@ use crate::postgres::sql::write::{RestoredFields, WriteRow};
 use crate::routing::error::{RequestError, abbreviate_error};
 use crate::routing::failover_retry::WaitPermit;
 use crate::routing::json_input;
-use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
 use crate::write::json_size::estimate_parsed_bytes;
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::NamespaceGrant;
@@ -35,8 +43,11 @@ use atoll_proto::api::entry::{EntryId, ImportFailure, NewEntry};
 use atoll_proto::api::problem::{FieldError, Problem};
 use atoll_proto::{CollectionName, CollectionSettings, ShardId};
 use bytes::Bytes;
+use commit_pipeline::{CommitOutcome, CommitPipeline, IdHashes};
 use futures::{Stream, StreamExt};
 use jiff::Timestamp;
+use lines::{InputLine, LineSplitter};
+use normalize::normalize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -178,7 +189,31 @@ impl OpenBatches {
     }
 }
 
-impl Writer {
+/// Executes imports, and restores of backups.
+pub struct Importer {
+    settings: ImportSettings,
+    routing_watch: RoutingWatch,
+    embedders: Arc<Embedders>,
+    agents: AgentClient,
+    capacity: CapacityChecker,
+    references: ReferenceWriter,
+    shards: ShardWriter,
+}
+
+impl Importer {
+    /// Creates an importer that shares the caches, locks and wait permits of `writer`.
+    pub fn new(writer: &Writer, settings: ImportSettings) -> Self {
+        Self {
+            settings,
+            routing_watch: writer.routing_watch.clone(),
+            embedders: writer.embedders.clone(),
+            agents: writer.agents.clone(),
+            capacity: writer.capacity.clone(),
+            references: writer.references.clone(),
+            shards: writer.shards.clone(),
+        }
+    }
+
     /// Imports lines until the stream ends, and calls `on_progress` after each committed batch.
     ///
     /// An error other than an invalid line ends the import. The returned state then reports what
@@ -213,7 +248,7 @@ impl Writer {
         state: &mut ImportState,
         on_progress: &mut (impl FnMut(&ImportState) + Send),
     ) -> Result<(), RequestError> {
-        let mut pipeline = CommitPipeline::new(&self.import_settings.throttle, state, on_progress);
+        let mut pipeline = CommitPipeline::new(&self.settings.throttle, state, on_progress);
         let read = self.read_lines(scope, session, format, body, &mut pipeline).await;
         let committed = pipeline.drain().await;
         read.and(committed)
@@ -229,7 +264,7 @@ impl Writer {
         pipeline: &mut CommitPipeline<'a, impl FnMut(&ImportState) + Send>,
     ) -> Result<(), RequestError> {
         let settings = &scope.collection.settings;
-        let max_line_bytes = self.import_settings.max_line_bytes;
+        let max_line_bytes = self.settings.max_line_bytes;
         let embedding_bytes = if settings.embedder.is_some() { vector_bytes(settings) } else { 0 };
 
         let mut body = pin!(body);
@@ -309,7 +344,7 @@ impl Writer {
                 batch.push(settings, parsed, line, line_memory);
                 open_batches.memory_bytes += memory_bytes;
 
-                if let Some(batch) = open_batches.take_due(shard, &self.import_settings) {
+                if let Some(batch) = open_batches.take_due(shard, &self.settings) {
                     self.submit_batch(scope, session, batch, pipeline).await?;
                 }
             }
@@ -351,7 +386,7 @@ impl Writer {
     /// Rejects a line whose namespace is full. A restore must reproduce its backup, even of a namespace
     /// that exceeded its quota.
     fn check_line_quota(&self, scope: &CollectionScope, line: ParsedLine) -> Result<ParsedLine, Box<Problem>> {
-        match self.reached_limit(scope, &line.entry.namespace) {
+        match self.capacity.reached_limit(scope, &line.entry.namespace) {
             Some(limit) if line.restored.is_none() => Err(Box::new(RequestError::QuotaExceeded(limit).to_problem())),
             Some(_) | None => Ok(line),
         }
@@ -387,7 +422,7 @@ impl Writer {
         let omits_vectors = rows.iter().any(|row| row.vector.is_none());
         let slots = rows.iter_mut().map(|row| VectorSlot { value: row.value.as_deref(), vector: &mut row.vector });
         let slots = slots.collect();
-        self.fill_vectors(scope, slots, None).await?;
+        fill_vectors(&self.embedders, scope, slots, None).await?;
 
         // The import may have outlived its routing snapshot and the collection's settings.
         // `refresh` also fails if the collection was dropped or recreated.
@@ -398,11 +433,11 @@ impl Writer {
         }
 
         // `None` for a sharded collection, which takes no lock.
-        let copies = self.lock_reference_collection(scope, Instant::now() + BATCH_TIMEOUT).await?;
+        let copies = self.references.lock(scope, Instant::now() + BATCH_TIMEOUT).await?;
         // Check that the collection still exists, because the wait for the lock may have been long.
         original.refresh(&self.routing_watch)?;
 
-        let router = PartRouter::new(self, scope, WriteItems::Entries(&ids))?;
+        let router = self.shards.route(scope, WriteItems::Entries(&ids))?;
         let rows = rows.as_slice();
         let parts = router.run(|part: Part| self.copy_part(original, session, part, rows)).await?;
 
@@ -436,7 +471,7 @@ impl Writer {
         rows: &[WriteRow],
     ) -> Result<PartOutcome<()>, RequestError> {
         let Part { mut target, units, counters } = part;
-        self.check_disk_space(&scope.refresh(&self.routing_watch)?, &target.route)?;
+        self.capacity.check_disk_space(&scope.refresh(&self.routing_watch)?, &target.route)?;
 
         let rows = select(rows, &units);
         let batch_id = format!("{:032x}", rand::random::<u128>());
@@ -457,13 +492,13 @@ impl Writer {
                 kind: WriteKind::Idempotent,
             };
 
-            match write_with_retry(self, options, counters.clone(), &target, write).await {
+            match self.shards.write_with_retry(options, counters.clone(), &target, write).await {
                 Ok(()) => {
-                    self.throttle_import(scope, &target).await;
+                    throttle_import(&self.agents, scope, &target).await;
                     return Ok(PartOutcome::Finished(IdempotentOutcome::Executed(Vec::new())));
                 }
                 // Under a new ID, rows that may have committed could overwrite later writes.
-                Err(error) if self.needs_rerouting(&target, &error) => {
+                Err(error) if self.shards.needs_rerouting(&target, &error) => {
                     return match in_doubt_error {
                         Some(in_doubt_error) => Err(target.write_error(in_doubt_error)),
                         None => Ok(PartOutcome::Resharded),
@@ -484,7 +519,7 @@ impl Writer {
 
                     tokio::time::sleep(Duration::from_millis(250)).await;
                     scope.refresh(&self.routing_watch)?;
-                    target = self.refresh_target(target);
+                    target = self.shards.refresh_target(target);
                 }
                 // If an earlier attempt's outcome is unknown, report that: it may have committed.
                 Err(error) => return Err(target.write_error(in_doubt_error.unwrap_or(error))),
@@ -567,7 +602,7 @@ fn parse_entry(line: &[u8]) -> Result<NewEntry, Box<Problem>> {
         return json_input::check_numbers::<NewEntry>(line).map(|()| entry);
     }
 
-    let normalized = import_line::normalize(line);
+    let normalized = normalize(line);
     let line = normalized.as_deref().unwrap_or(line);
     let entry = parse_json(line)?;
     json_input::check_numbers::<NewEntry>(line).map(|()| entry)
@@ -627,5 +662,5 @@ fn record_failure(state: &mut ImportState, line: u64, problem: Problem) {
 }
 
 #[cfg(test)]
-#[path = "import_tests.rs"]
+#[path = "parse_tests.rs"]
 mod tests;
