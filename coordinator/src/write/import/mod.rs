@@ -6,22 +6,28 @@
 //! the client. A batch stays in flight until the shard's index has its rows.
 //!
 //! Only committed rows count as written, and an interrupted import can be resent in full.
+//!
+//! A line passes through `lines`, `memory`, `parse`, `batch` and `commit_pipeline`, in this order.
 
+mod batch;
 mod commit_pipeline;
 mod lines;
+mod memory;
 mod normalize;
+mod parse;
+
+pub use parse::check_import_line;
 
 use super::backpressure::throttle_import;
-use super::batch::to_write_row;
 use super::capacity::CapacityChecker;
 use super::embed::{VectorSlot, fill_vectors};
-use super::memory::{reserve_line, vector_bytes};
+use super::json_size::estimate_parsed_bytes;
+use super::memory::vector_bytes;
 use super::options::ShardWriteOptions;
 use super::parts::{Part, PartOutcome, WriteItems, select};
 use super::reference::ReferenceWriter;
 use super::shard::ShardWriter;
-use super::validate::EntryFields;
-use super::{WriteSession, Writer, merge_errors, validate};
+use super::{WriteSession, Writer, merge_errors};
 use crate::agents::AgentClient;
 use crate::embedding::Embedders;
 use crate::fairness::ImportThrottle;
@@ -29,60 +35,43 @@ use crate::fairness::memory::{LARGE_REQUEST_BYTES, Reservation, outside_worker_t
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::copy;
 use crate::postgres::sql::idempotency::IdempotentOutcome;
-use crate::postgres::sql::write::{RestoredFields, WriteRow};
-use crate::routing::error::{RequestError, abbreviate_error};
+use crate::postgres::sql::write::WriteRow;
+use crate::routing::error::RequestError;
 use crate::routing::failover_retry::WaitPermit;
 use crate::routing::json_input;
 use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
-use crate::write::json_size::estimate_parsed_bytes;
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::NamespaceGrant;
 use atoll_core::routing::retry::WriteKind;
-use atoll_proto::api::backup::{BackupEntry, EntrySystemFields};
-use atoll_proto::api::entry::{EntryId, ImportFailure, NewEntry};
-use atoll_proto::api::problem::{FieldError, Problem};
-use atoll_proto::{CollectionName, CollectionSettings, ShardId};
+use atoll_proto::CollectionName;
+use atoll_proto::api::entry::{EntryId, ImportFailure};
+use atoll_proto::api::problem::Problem;
+use batch::{ImportBatch, MAX_BUFFERED_BYTES, OpenBatches};
 use bytes::Bytes;
-use commit_pipeline::{CommitOutcome, CommitPipeline, IdHashes};
+use commit_pipeline::{CommitOutcome, CommitPipeline};
 use futures::{Stream, StreamExt};
-use jiff::Timestamp;
 use lines::{InputLine, LineSplitter};
-use normalize::normalize;
-use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
-use std::fmt::Display;
+use memory::reserve_line;
+use parse::{ParsedLine, parse_line};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
 /// Maximum number of rejected lines that the import's final report describes.
 const MAX_REPORTED_FAILURES: usize = 20;
-/// Maximum length of a parse error message.
-const MAX_REASON_CHARS: usize = 200;
-/// The earliest time that RFC 3339 can express. The parser also accepts times that PostgreSQL rejects.
-const YEAR_ZERO_UNIX_SECONDS: i64 = -62_167_219_200;
 /// Timeout for one attempt to write a batch.
 pub(super) const BATCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// A batch is retried for this long after its first transient failure, which covers a worker
 /// restart.
 const WORKER_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A batch is also full once its parsed size reaches this multiple of `batch_bytes`, however short
-/// its text is.
-const TYPICAL_PARSE_EXPANSION: usize = 4;
-/// A batch is also full at this size of text for the text index. Keyword searches analyze the text of
-/// all batches in flight.
-const MAX_BATCH_INDEXED_TEXT_BYTES: usize = 32 * 1024;
-/// The limit on the parsed size of all open batches, of which there is one per shard. Above it, the
-/// largest batch is flushed early. A single line that exceeds it is rejected.
-const MAX_BUFFERED_BYTES: usize = 64 * 1024 * 1024;
 
 /// The type of an import's lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImportFormat {
-    /// Entries to write ([`NewEntry`]).
+    /// Entries to write (`NewEntry`).
     Entries,
     /// Entries to restore with their versions and timestamps (`BackupEntry`).
     Backup,
@@ -111,82 +100,6 @@ pub struct ImportState {
     pub first_failures: Vec<ImportFailure>,
     /// The read-your-writes token for all committed rows. Set when the import ends.
     pub session: SessionToken,
-}
-
-/// The buffered rows of one shard, in the layout with which the import started. All lines with the
-/// same ID therefore stay in order. The rows are routed by the current layout when they commit.
-#[derive(Default)]
-struct ImportBatch {
-    rows: Vec<WriteRow>,
-    /// The ID of each row.
-    entry_ids: Vec<EntryId>,
-    /// The hashes of the rows' entry IDs. Batches that share an ID never commit concurrently.
-    ids: IdHashes,
-    /// The size of the batch's NDJSON lines.
-    text_bytes: usize,
-    /// The estimated size of the text that the text index reads.
-    indexed_text_bytes: usize,
-    /// The estimated size of the parsed rows.
-    memory: Reservation,
-}
-
-/// The batches that are still being filled, of which there is one per shard.
-#[derive(Default)]
-struct OpenBatches {
-    by_shard: BTreeMap<ShardId, ImportBatch>,
-    /// The total size of the batches' parsed rows.
-    memory_bytes: usize,
-}
-
-impl ImportBatch {
-    /// Adds the row that was parsed from `line`, and takes over its memory.
-    fn push(&mut self, settings: &CollectionSettings, parsed: ParsedLine, line: &[u8], memory: Reservation) {
-        let ParsedLine { entry, created_at, restored } = parsed;
-
-        self.text_bytes += line.len();
-        self.indexed_text_bytes += indexed_text_bytes(settings, &entry, line);
-        self.memory.absorb(memory);
-
-        self.entry_ids.push(EntryId { namespace: entry.namespace.clone(), key: entry.key.clone() });
-        self.rows.push(WriteRow { created_at, restored, ..to_write_row(entry) });
-    }
-
-    fn is_full(&self, settings: &ImportSettings) -> bool {
-        let bytes = self.text_bytes.max(self.memory.bytes() / TYPICAL_PARSE_EXPANSION);
-
-        self.rows.len() >= settings.batch_rows
-            || self.indexed_text_bytes >= MAX_BATCH_INDEXED_TEXT_BYTES
-            || bytes >= settings.batch_bytes
-    }
-}
-
-impl OpenBatches {
-    /// Takes the batch to submit, if any, after a row was added to the batch of `shard`.
-    fn take_due(&mut self, shard: ShardId, settings: &ImportSettings) -> Option<ImportBatch> {
-        if self.memory_bytes > MAX_BUFFERED_BYTES {
-            return self.take_largest();
-        }
-
-        let is_full = self.by_shard.get(&shard)?.is_full(settings);
-        if is_full { self.take(shard) } else { None }
-    }
-
-    fn take(&mut self, shard: ShardId) -> Option<ImportBatch> {
-        let batch = self.by_shard.remove(&shard)?;
-        self.memory_bytes -= batch.memory.bytes();
-
-        debug_assert_eq!(
-            self.memory_bytes,
-            self.by_shard.values().map(|open| open.memory.bytes()).sum::<usize>(),
-            "the total is that of the open batches"
-        );
-        Some(batch)
-    }
-
-    fn take_largest(&mut self) -> Option<ImportBatch> {
-        let (largest, _) = self.by_shard.iter().max_by_key(|(_, batch)| batch.memory.bytes())?;
-        self.take(*largest)
-    }
 }
 
 /// Executes imports, and restores of backups.
@@ -528,139 +441,9 @@ impl Importer {
     }
 }
 
-/// A valid line of an import or a restore.
-struct ParsedLine {
-    entry: NewEntry,
-    /// The entry's `created_at`, if the line states it.
-    created_at: Option<SystemTime>,
-    /// The version and timestamps of a backup line.
-    restored: Option<RestoredFields>,
-}
-
-/// Parses and validates a line.
-fn parse_line(scope: &CollectionScope, format: ImportFormat, line: &[u8]) -> Result<ParsedLine, Box<Problem>> {
-    let (entry, restored) = match format {
-        ImportFormat::Entries => (parse_entry(line)?, None),
-        ImportFormat::Backup => {
-            let BackupEntry { entry, written } = parse_json(line)?;
-            (entry, Some(parse_system_fields(&written)?))
-        }
-    };
-
-    scope.authorize_namespaces(std::iter::once(&entry.namespace)).map_err(|error| Box::new(error.to_problem()))?;
-    validate_entry(&scope.collection.settings, entry, restored)
-}
-
-/// Checks a line as an import would, except for the API key's grant. Writes nothing.
-///
-/// # Errors
-///
-/// Returns the reason why an import would reject the line.
-pub fn check_import_line(settings: &CollectionSettings, line: &[u8]) -> Result<(), Box<Problem>> {
-    validate_entry(settings, parse_entry(line)?, None).map(drop)
-}
-
-fn validate_entry(
-    settings: &CollectionSettings,
-    entry: NewEntry,
-    restored: Option<RestoredFields>,
-) -> Result<ParsedLine, Box<Problem>> {
-    let mut errors: Vec<FieldError> = Vec::new();
-    let fields = EntryFields {
-        value: entry.value.as_deref(),
-        metadata: restored.is_none().then_some(&entry.metadata),
-        tags: Some(&entry.tags),
-        vector: entry.vector.as_ref().and_then(Option::as_ref),
-    };
-
-    // A backup must restore completely, so skip the checks of names and metadata size. The names
-    // were accepted before, and PostgreSQL may print stored numbers with more digits than the
-    // client sent.
-    match &restored {
-        None => validate::check_names(&entry.namespace, &entry.key, "", &mut errors),
-        Some(_) => validate::check_metadata_content(&entry.metadata, "", &mut errors),
-    }
-    validate::check_fields(&fields, settings, "", &mut errors);
-
-    // A restore never embeds, because it must reproduce the backup exactly.
-    let is_embedded = settings.embedder.is_some() && restored.is_none();
-    if settings.dimensions.is_some() && entry.vector.is_none() && !is_embedded {
-        let detail = "an imported entry requires a vector; send `\"vector\": null` to store it without one".to_owned();
-        errors.push(FieldError { pointer: "/vector".to_owned(), detail });
-    }
-
-    let created_at = entry.created_at.as_deref().map(|text| parse_time("/created_at", text)).transpose()?;
-    match errors.into_iter().next() {
-        Some(FieldError { pointer, detail }) => Err(Box::new(Problem::invalid(pointer, detail))),
-        None => Ok(ParsedLine { entry, created_at, restored }),
-    }
-}
-
-/// Parses an entry. A line is normalized only if it is not valid as it stands.
-fn parse_entry(line: &[u8]) -> Result<NewEntry, Box<Problem>> {
-    if let Ok(entry) = serde_json::from_slice(line) {
-        return json_input::check_numbers::<NewEntry>(line).map(|()| entry);
-    }
-
-    let normalized = normalize(line);
-    let line = normalized.as_deref().unwrap_or(line);
-    let entry = parse_json(line)?;
-    json_input::check_numbers::<NewEntry>(line).map(|()| entry)
-}
-
-fn parse_json<T: DeserializeOwned>(line: &[u8]) -> Result<T, Box<Problem>> {
-    let describe = |error| Box::new(json_input::describe_error::<T>(line, &error, MAX_REASON_CHARS / 2));
-    serde_json::from_slice(line).map_err(describe)
-}
-
-fn format_reason(error: &impl Display) -> String {
-    abbreviate_error(error, MAX_REASON_CHARS / 2, MAX_REASON_CHARS / 2)
-}
-
-/// Parses an RFC 3339 time. `pointer` locates it in the line.
-fn parse_time(pointer: &str, text: &str) -> Result<SystemTime, Box<Problem>> {
-    let detail = match text.parse::<Timestamp>() {
-        Ok(time) if time.as_second() >= YEAR_ZERO_UNIX_SECONDS => return Ok(SystemTime::from(time)),
-        Ok(_) => "the time must not be before the year 0".to_owned(),
-        Err(error) => format!("expected an RFC 3339 time: {}", format_reason(&error)),
-    };
-
-    Err(Box::new(Problem::invalid(pointer, detail)))
-}
-
-fn parse_system_fields(written: &EntrySystemFields) -> Result<RestoredFields, Box<Problem>> {
-    if written.version < 1 {
-        return Err(Box::new(Problem::invalid("/written/version", "version must be at least 1")));
-    }
-
-    Ok(RestoredFields {
-        version: written.version,
-        created_at: parse_time("/written/created_at", &written.created_at)?,
-        updated_at: parse_time("/written/updated_at", &written.updated_at)?,
-        expires_at: written.expires_at.as_deref().map(|text| parse_time("/written/expires_at", text)).transpose()?,
-    })
-}
-
-/// Estimates the bytes that the text index reads of an entry.
-fn indexed_text_bytes(settings: &CollectionSettings, entry: &NewEntry, line: &[u8]) -> usize {
-    match &settings.text_index {
-        None => 0,
-        Some(text_index) if text_index.fields == ["value"] => entry.value.as_ref().map_or(0, String::len),
-        // The line includes the metadata, and also the vector, which takes about 4 bytes or more per dimension.
-        Some(_) => {
-            let has_vector = matches!(entry.vector, Some(Some(_)));
-            line.len().saturating_sub(if has_vector { vector_bytes(settings) } else { 0 })
-        }
-    }
-}
-
 fn record_failure(state: &mut ImportState, line: u64, problem: Problem) {
     state.failed += 1;
     if state.first_failures.len() < MAX_REPORTED_FAILURES {
         state.first_failures.push(ImportFailure { line, problem });
     }
 }
-
-#[cfg(test)]
-#[path = "parse_tests.rs"]
-mod tests;

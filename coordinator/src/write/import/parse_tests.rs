@@ -2,6 +2,8 @@
 use super::*;
 use atoll_core::catalog::testing;
 use atoll_core::routing::RoutingTable;
+use atoll_core::routing::grants::NamespaceGrant;
+use std::sync::Arc;
 
 #[test]
 fn restore_accepts_metadata_that_grew_in_storage() {
