@@ -121,15 +121,23 @@ async fn merge_staged_rows(
 
     let mut params: Vec<&(dyn ToSql + Sync)> = vec![&batch_id];
     let merge = if is_restore {
-        merge_statement(table, "version, created_at, updated_at, expires_at", write::restore)
+        restore_statement(table)
     } else {
         params.push(&ttl);
-        merge_statement(table, TIME_COLUMNS, |table, rows| write::merge(table, rows, ReplacePolicy::Any))
+        import_statement(table)
     };
 
     let statement = session.prepare_cached(&merge).await?;
     session.query_one(&statement, &params).await?;
     Ok(())
+}
+
+fn import_statement(table: &ShardTable) -> String {
+    merge_statement(table, TIME_COLUMNS, |table, rows| write::merge(table, rows, ReplacePolicy::Any))
+}
+
+fn restore_statement(table: &ShardTable) -> String {
+    merge_statement(table, "version, created_at, updated_at, expires_at", write::restore)
 }
 
 /// The creation and expiry times of a newly written row. `$2` is the collection's TTL in seconds.
@@ -164,6 +172,7 @@ fn merge_statement(table: &ShardTable, extra_columns: &str, merge: impl Fn(&Shar
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::postgres::sql::testing::{assert_sql_snapshot, table_with_vectors};
     use atoll_proto::{CollectionName, CollectionSettings};
 
     #[test]
@@ -175,5 +184,13 @@ mod tests {
         assert!(text.contains(" merged as (insert into \"s0003_g2\".\"c\" as e "), "{text}");
         assert!(text.contains(" from incoming_vector where exists (select from noted) order by "), "{text}");
         assert!(text.ends_with(" returning key) select count(*) from merged"), "{text}");
+    }
+
+    #[test]
+    fn merges_match_their_snapshots() {
+        let table = table_with_vectors();
+
+        assert_sql_snapshot("import_merge", &import_statement(&table));
+        assert_sql_snapshot("import_restore", &restore_statement(&table));
     }
 }

@@ -104,7 +104,7 @@ pub(crate) async fn is_recorded(
     IdempotentPart { request, units, .. }: IdempotentPart<'_>,
     deadline: Instant,
 ) -> Result<bool, ShardError> {
-    let text = format!("select outcome from {} where key = {OUTCOME_KEY}", table.idempotency_table());
+    let text = read_outcome_sql(table);
 
     pool.run(deadline, async |session| {
         let statement = session.prepare_cached(&text).await?;
@@ -178,11 +178,7 @@ pub(super) async fn begin_or_replay<T: DeserializeOwned + Debug + Send + Sync>(
     };
 
     // A record without an outcome covers no unit, so this statement is harmless on its own.
-    let lock = format!(
-        "insert into {} as i (key, request_hash) values ({OUTCOME_KEY}, $3) \
-         on conflict (key) do update set key = i.key returning request_hash, outcome",
-        table.idempotency_table()
-    );
+    let lock = lock_record_sql(table);
     let name = table.quoted();
     let lock = BoundStatement { text: &lock, params: vec![&request.key, &name, &request.fingerprint] };
     let row = transaction.begin_with(session, &lock).await?;
@@ -228,10 +224,7 @@ async fn commit_with_record<T: UnitOutcome>(
     IdempotentPart { request, units, .. }: IdempotentPart<'_>,
     values: &[T],
 ) -> Result<Option<Lsn>, Error> {
-    let store = format!(
-        "update {} set outcome = coalesce(outcome, '{{}}') || $3::jsonb where key = {OUTCOME_KEY}",
-        table.idempotency_table()
-    );
+    let store = store_outcome_sql(table);
 
     let record = final_record(units, values);
     let name = table.quoted();
@@ -258,7 +251,7 @@ async fn commit_without_record(
     table: &ShardTable,
     request: &IdempotentRequest,
 ) -> Result<Option<Lsn>, Error> {
-    let delete = format!("delete from {} where key = {OUTCOME_KEY} and outcome is null", table.idempotency_table());
+    let delete = delete_empty_record_sql(table);
     let name = table.quoted();
 
     transaction.commit_after(session, &BoundStatement { text: &delete, params: vec![&request.key, &name] }).await
@@ -273,14 +266,7 @@ pub(super) async fn begin_with_new_records(
     requests: &[&IdempotentRequest],
 ) -> Result<Vec<String>, Error> {
     // A record without an outcome covers no unit, so this statement is harmless on its own.
-    let insert = format!(
-        "with request as (select name, {NAMED_OUTCOME_KEY} as key, request_hash \
-         from unnest($1::text[], $3::bytea[]) as r (name, request_hash)), \
-         inserted as (insert into {} (key, request_hash) select key, request_hash from request \
-         on conflict (key) do nothing returning key) \
-         select array(select name from request where key not in (select key from inserted))",
-        table.idempotency_table()
-    );
+    let insert = insert_records_sql(table);
 
     let keys: Vec<&str> = requests.iter().map(|request| request.key.as_str()).collect();
     let fingerprints: Vec<&[u8]> = requests.iter().map(|request| request.fingerprint.as_slice()).collect();
@@ -297,17 +283,88 @@ pub(super) async fn commit_with_new_records<T: UnitOutcome>(
     table: &ShardTable,
     outcomes: &[(IdempotentPart<'_>, &[T])],
 ) -> Result<Option<Lsn>, Error> {
-    // Every row conflicts. Unlike the join of an update, this cannot get a cached plan that reads all records.
-    let store = format!(
-        "insert into {} (key, request_hash, outcome) select {NAMED_OUTCOME_KEY}, '', outcome \
-         from unnest($1::text[], $3::jsonb[]) as r (name, outcome) \
-         on conflict (key) do update set outcome = excluded.outcome",
-        table.idempotency_table()
-    );
+    let store = store_outcomes_sql(table);
 
     let keys: Vec<&str> = outcomes.iter().map(|(part, _)| part.request.key.as_str()).collect();
     let records: Vec<_> = outcomes.iter().map(|(part, values)| final_record(part.units, values)).collect();
     let name = table.quoted();
 
     transaction.commit_after(session, &BoundStatement { text: &store, params: vec![&keys, &name, &records] }).await
+}
+
+/// Selects the outcome of the request `$1`.
+fn read_outcome_sql(table: &ShardTable) -> String {
+    format!("select outcome from {} where key = {OUTCOME_KEY}", table.idempotency_table())
+}
+
+/// Inserts or locks the record of the request `$1`, whose fingerprint is `$3`.
+fn lock_record_sql(table: &ShardTable) -> String {
+    format!(
+        "insert into {} as i (key, request_hash) values ({OUTCOME_KEY}, $3) \
+         on conflict (key) do update set key = i.key returning request_hash, outcome",
+        table.idempotency_table()
+    )
+}
+
+/// Adds the outcome `$3` to the record of the request `$1`.
+fn store_outcome_sql(table: &ShardTable) -> String {
+    format!(
+        "update {} set outcome = coalesce(outcome, '{{}}') || $3::jsonb where key = {OUTCOME_KEY}",
+        table.idempotency_table()
+    )
+}
+
+/// Deletes the record of the request `$1` if it has no outcome.
+fn delete_empty_record_sql(table: &ShardTable) -> String {
+    format!("delete from {} where key = {OUTCOME_KEY} and outcome is null", table.idempotency_table())
+}
+
+/// Inserts the records of the requests `$1`, whose fingerprints are `$3`. Selects the requests that
+/// already had one.
+fn insert_records_sql(table: &ShardTable) -> String {
+    format!(
+        "with request as (select name, {NAMED_OUTCOME_KEY} as key, request_hash \
+         from unnest($1::text[], $3::bytea[]) as r (name, request_hash)), \
+         inserted as (insert into {} (key, request_hash) select key, request_hash from request \
+         on conflict (key) do nothing returning key) \
+         select array(select name from request where key not in (select key from inserted))",
+        table.idempotency_table()
+    )
+}
+
+/// Stores the outcomes `$3` in the records of the requests `$1`.
+///
+/// Every row conflicts. Unlike the join of an update, this cannot get a cached plan that reads all records.
+fn store_outcomes_sql(table: &ShardTable) -> String {
+    format!(
+        "insert into {} (key, request_hash, outcome) select {NAMED_OUTCOME_KEY}, '', outcome \
+         from unnest($1::text[], $3::jsonb[]) as r (name, outcome) \
+         on conflict (key) do update set outcome = excluded.outcome",
+        table.idempotency_table()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::sql::testing::{assert_sql_snapshot, table_with_vectors};
+
+    #[test]
+    fn statements_of_one_request_match_their_snapshots() {
+        let table = table_with_vectors();
+
+        assert_sql_snapshot("idempotency_read_outcome", &read_outcome_sql(&table));
+        assert_sql_snapshot("idempotency_lock_record", &lock_record_sql(&table));
+        assert_sql_snapshot("idempotency_store_outcome", &store_outcome_sql(&table));
+        assert_sql_snapshot("idempotency_delete_empty_record", &delete_empty_record_sql(&table));
+    }
+
+    /// A combined write with idempotency keys runs these statements before and after its upsert.
+    #[test]
+    fn statements_of_a_combined_write_match_their_snapshots() {
+        let table = table_with_vectors();
+
+        assert_sql_snapshot("combined_write_insert_records", &insert_records_sql(&table));
+        assert_sql_snapshot("combined_write_store_outcomes", &store_outcomes_sql(&table));
+    }
 }

@@ -19,6 +19,8 @@ mod row;
 pub mod sample;
 pub mod shard_table;
 pub mod snapshot;
+#[cfg(test)]
+mod testing;
 pub mod update;
 pub(crate) mod wal_position;
 pub mod write;

@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
+use crate::postgres::sql::testing::{assert_sql_snapshot, table_with_vectors, table_without_vectors};
 use atoll_proto::{CollectionName, CollectionSettings, Vector};
 
 fn table() -> ShardTable {
@@ -89,4 +90,26 @@ fn only_small_insertable_batches_use_a_generic_plan() {
     assert_eq!(plan_mode(vec![with_vector.clone(); MAX_GENERIC_PLAN_ROWS + 1], WriteRule::Upsert), PlanMode::Custom);
     assert_eq!(plan_mode(vec![with_vector.clone(), row("a", None)], WriteRule::Upsert), PlanMode::Custom);
     assert_eq!(plan_mode(vec![with_vector], WriteRule::IfMatch(ETag::UNMATCHABLE)), PlanMode::Custom);
+}
+
+/// A combined write sends the same statements, with the rows of several requests.
+#[test]
+fn upserts_match_their_snapshots() {
+    let table = table_with_vectors();
+
+    assert_sql_snapshot("write_upsert", &insert_statement(&table, WriteRule::Upsert));
+    assert_sql_snapshot("write_insert_only", &insert_statement(&table, WriteRule::InsertOnly));
+    assert_sql_snapshot("write_upsert_without_vectors", &insert_statement(&table_without_vectors(), WriteRule::Upsert));
+    assert_sql_snapshot("write_lock_rows", &lock_statement(&table));
+}
+
+#[test]
+fn updates_match_their_snapshots() {
+    let table = table_with_vectors();
+    let if_match = WriteRule::IfMatch(ETag::UNMATCHABLE);
+
+    assert_sql_snapshot("write_update", &update_statement(&table, WriteRule::UpdateOnly));
+    assert_sql_snapshot("write_update_if_match", &update_statement(&table, if_match));
+    assert_sql_snapshot("write_update_if_match_without_vectors", &update_statement(&table_without_vectors(), if_match));
+    assert_sql_snapshot("write_insert_only_keeping_vector", &update_statement(&table, WriteRule::InsertOnly));
 }

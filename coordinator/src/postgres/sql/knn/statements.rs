@@ -352,3 +352,7 @@ pub(crate) fn push_scope(sql: &mut SqlBuilder, scope: &SearchScope) {
         SearchScope::All => sql.push("true"),
     };
 }
+
+#[cfg(test)]
+#[path = "statements_tests.rs"]
+mod tests;

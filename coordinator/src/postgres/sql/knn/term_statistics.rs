@@ -177,3 +177,25 @@ impl CountedRows {
         Ok(bytes)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::sql::testing::{assert_sql_snapshot, table_with_vectors};
+    use atoll_proto::api::text::{MatchMode, TextIndexSettings};
+    use atoll_proto::internal::index::Cursor;
+    use std::time::SystemTime;
+
+    #[test]
+    fn count_of_changed_rows_matches_its_snapshot() {
+        let keyword = KeywordSearch::new(&TextIndexSettings::default(), "tea", MatchMode::Any);
+        let table = table_with_vectors();
+        let scope = SearchScope::Prefix("n".to_owned());
+        let cursor = Cursor { xmax: 1_000, in_progress: vec![999] };
+        let position = IndexPosition { cursor, time: SystemTime::UNIX_EPOCH };
+
+        let tables = vec![TableCount { table: &table, scope: &scope, since: Some(&position) }];
+        let batch = CountBatch { keyword: &keyword, exclude: &[], tables, epoch: Epoch::default() };
+        assert_sql_snapshot("keyword_term_statistics", &statement(&batch, &batch.tables).text);
+    }
+}
