@@ -114,6 +114,7 @@ pub struct Candidate {
 ///
 /// A row whose `written` column (the writing transaction's ID) is outside this set belongs to the
 /// *tail*: the rows that the index may lack, which a search reads from the table.
+/// [`tail_sql`](super::tail_sql) selects them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     /// The first 64-bit transaction ID that is not covered.

@@ -8,6 +8,7 @@ mod catch_up;
 mod keyword;
 mod row_attributes;
 mod status;
+pub mod tail_sql;
 
 pub use attribute::Condition;
 pub use candidates::{

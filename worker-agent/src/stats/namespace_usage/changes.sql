@@ -3,12 +3,10 @@
 select namespace, sum(entries)::int8, sum(bytes)::int8, null::timestamptz
   from (select namespace, 1 as entries, {entry_bytes} as bytes
           from {table}
-         where written >= $1::int8::text::xid8 and written < pg_snapshot_xmax(pg_current_snapshot())
-            or written = any ($2::int8[]::text[]::xid8[])
+         where {uncovered}
         union all
         select namespace, 0, 0
           from atoll.deleted_rows
          where table_oid = $3::text::regclass::oid
-           and (written >= $1::int8::text::xid8 and written < pg_snapshot_xmax(pg_current_snapshot())
-                or written = any ($2::int8[]::text[]::xid8[]))) as changes
+           and ({uncovered})) as changes
  group by namespace

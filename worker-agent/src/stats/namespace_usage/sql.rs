@@ -8,6 +8,7 @@ use crate::postgres::parameter::TypedParameter;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::agent::DesiredCollection;
+use atoll_proto::internal::index::tail_sql;
 use atoll_proto::types::quota::NamespaceUsage;
 use std::time::SystemTime;
 
@@ -66,7 +67,9 @@ impl QuotaTable {
 
     /// Returns the namespaces that changed since `cursor`, each with the usage of its written rows.
     pub(super) async fn changes(&self, session: &PgSession, cursor: &Cursor) -> Result<Vec<NamespaceCount>, PgError> {
-        self.query(session, include_str!("changes.sql"), &[&cursor.xmax, &cursor.in_progress, &self.name]).await
+        let uncovered = tail_sql::uncovered("$1::int8::text::xid8", "$2::int8[]::text[]::xid8[]");
+        let statement = include_str!("changes.sql").replace("{uncovered}", &uncovered);
+        self.query(session, &statement, &[&cursor.xmax, &cursor.in_progress, &self.name]).await
     }
 
     /// Counts `namespaces`. The result omits the empty ones.

@@ -16,7 +16,7 @@ use crate::postgres::sql::read::{NOT_EXPIRED, by_id_sql};
 use atoll_core::search::grouping::GroupBy;
 use atoll_core::search::plan::RowPath;
 use atoll_proto::api::entry::IncludeField;
-use atoll_proto::internal::index::{Candidate, Cursor};
+use atoll_proto::internal::index::{Candidate, Cursor, tail_sql};
 use atoll_proto::types::name::namespace_prefix_end;
 use atoll_proto::{Namespace, Vector};
 use std::collections::BTreeSet;
@@ -210,13 +210,14 @@ pub(super) fn exact_tail_condition(sql: &mut SqlBuilder, cursor: &Cursor) -> Str
 /// Returns the condition for rows whose writing transaction `cursor` does not cover.
 fn tail_condition(sql: &mut SqlBuilder, cursor: &Cursor) -> String {
     let in_progress = sql.parameter(cursor.in_progress.iter().copied().map(Xid8).collect::<Vec<_>>());
-    format!("({} or written = any({in_progress}))", written_since(sql, cursor.xmax))
+    let xmax = sql.parameter(Xid8(cursor.xmax));
+
+    format!("({})", tail_sql::uncovered(&xmax, &in_progress))
 }
 
-/// Returns the condition for rows written by transaction `first` or later. The upper bound skips
-/// transaction IDs that a restored dump brought from another server.
+/// Returns the condition for rows written by transaction `first` or later.
 fn written_since(sql: &mut SqlBuilder, first: u64) -> String {
-    format!("written >= {} and written < pg_snapshot_xmax(pg_current_snapshot())", sql.parameter(Xid8(first)))
+    tail_sql::written_since(&sql.parameter(Xid8(first)))
 }
 
 /// Returns an exact scan. A sort copies each of its input rows, so the scan sorts only row

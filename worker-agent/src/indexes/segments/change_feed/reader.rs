@@ -7,7 +7,7 @@ use crate::postgres::connect::{ConnectOptions, PgError};
 use crate::postgres::session::PgSession;
 use crate::postgres::types::ToSql;
 use crate::state::index_version::{IndexDefinition, Tracking};
-use atoll_proto::internal::index::Epoch;
+use atoll_proto::internal::index::{Epoch, tail_sql};
 use lru::LruCache;
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -17,6 +17,9 @@ const MAX_PREPARED_STATEMENTS: NonZeroUsize = NonZeroUsize::new(256).expect("256
 /// The approximate number of table pages from which a quantizer's training sample is taken.
 const SAMPLE_PAGES: f32 = 200.0;
 const SAMPLE_ROWS: usize = 256;
+/// The cursor's fields, which `changes.sql` receives as `bigint` values.
+const XMAX_SQL: &str = "$1::int8::text::xid8";
+const IN_PROGRESS_SQL: &str = "$2::int8[]::text[]::xid8[]";
 
 /// A connection to the run of the server that an epoch belongs to.
 #[derive(Debug)]
@@ -96,8 +99,17 @@ impl TableReader {
 
     /// Reads the rows that were written, deleted or have expired since an index's position.
     pub(crate) async fn changes(&mut self, table: &TableInfo, index: &Tracking) -> Result<RowStream, PgError> {
-        let text = include_str!("changes.sql").replace("{columns}", &rows::columns(index.definition));
-        let text = text.replace("{nulls}", rows::NULL_CONTENTS).replace("{table}", &table.quoted());
+        let text = format!(
+            include_str!("changes.sql"),
+            table = table.quoted(),
+            columns = rows::columns(index.definition),
+            nulls = rows::NULL_CONTENTS,
+            xmax = XMAX_SQL,
+            in_progress = IN_PROGRESS_SQL,
+            uncovered = tail_sql::uncovered(XMAX_SQL, IN_PROGRESS_SQL),
+            written_since = tail_sql::written_since(XMAX_SQL),
+            written_by_any = tail_sql::written_by_any(IN_PROGRESS_SQL),
+        );
         let (xmax, in_progress) = to_sql_parameters(&index.position.cursor);
 
         self.stream(table, text, &[&xmax, &in_progress, &index.position.time, &table.oid, &index.filenode]).await

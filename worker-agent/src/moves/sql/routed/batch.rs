@@ -8,6 +8,7 @@ use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::table_spec::TableSpec;
 use atoll_proto::internal::agent::{DesiredCollection, IDEMPOTENCY_TABLE};
+use atoll_proto::internal::index::tail_sql;
 use atoll_proto::internal::moves::MoveSpec;
 use atoll_proto::types::shard_map::ShardMap;
 use atoll_proto::{GroupId, ShardId};
@@ -230,18 +231,30 @@ impl BatchCopier<'_> {
 /// Returns one query for the changed keys of all `tables`, each with its table's index. `$1` is the
 /// earlier snapshot.
 fn changes_query(tables: &[SourceTable<'_>]) -> String {
+    let xmax = "pg_snapshot_xmax($1::pg_snapshot)";
+    let in_progress = "array(select pg_snapshot_xip($1::pg_snapshot))";
+
     let mut branches = Vec::new();
     for (number, SourceTable { name, collection }) in tables.iter().enumerate() {
-        let number = number.to_string();
-        let namespace = if collection.is_some() { "namespace" } else { "''::text" };
-        let changed = include_str!("changed_keys.sql").replace("{number}", &number);
-        branches.push(changed.replace("{namespace}", namespace).replace("{table}", name));
+        branches.push(format!(
+            include_str!("changed_keys.sql"),
+            number = number,
+            namespace = if collection.is_some() { "namespace" } else { "''::text" },
+            table = name,
+            uncovered = tail_sql::uncovered(xmax, in_progress),
+        ));
 
         if collection.is_some() {
-            let deleted = include_str!("deleted_keys.sql").replace("{number}", &number);
-            branches.push(deleted.replace("{table_literal}", &escape_literal(name)));
+            branches.push(format!(
+                include_str!("deleted_keys.sql"),
+                number = number,
+                table_literal = escape_literal(name),
+                written_since = tail_sql::written_since(xmax),
+                written_by_any = tail_sql::written_by_any(in_progress),
+            ));
         }
     }
+
     branches.join("union all\n")
 }
 

@@ -3,8 +3,8 @@
 select {number}, namespace, key
   from atoll.deleted_rows
  where table_oid = {table_literal}::regclass::oid
-   and written >= pg_snapshot_xmax($1::pg_snapshot) and written < pg_snapshot_xmax(pg_current_snapshot())
+   and {written_since}
 union all
 select {number}, namespace, key
   from atoll.deleted_rows
- where table_oid = {table_literal}::regclass::oid and written = any (array(select pg_snapshot_xip($1::pg_snapshot)))
+ where table_oid = {table_literal}::regclass::oid and {written_by_any}
