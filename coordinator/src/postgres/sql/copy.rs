@@ -172,14 +172,15 @@ fn merge_statement(table: &ShardTable, extra_columns: &str, merge: impl Fn(&Shar
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::postgres::sql::testing::{assert_sql_snapshot, table_with_vectors};
+    use crate::postgres::sql::testing::{assert_sql_snapshot, one_line, table_with_vectors};
     use atoll_proto::{CollectionName, CollectionSettings};
 
     #[test]
     fn merge_records_the_batch_before_it_touches_entries() {
         let name = CollectionName::parse("c").unwrap();
         let settings = CollectionSettings::memory_entries();
-        let text = merge_statement(&ShardTable::in_schema("s0003_g2", &name, &settings), TIME_COLUMNS, write::restore);
+        let table = ShardTable::in_schema("s0003_g2", &name, &settings);
+        let text = one_line(&merge_statement(&table, TIME_COLUMNS, write::restore));
         assert!(text.starts_with("with noted as (insert into \"s0003_g2\".\"_idempotency\" "), "{text}");
         assert!(text.contains(" merged as (insert into \"s0003_g2\".\"c\" as e "), "{text}");
         assert!(text.contains(" from incoming_vector where exists (select from noted) order by "), "{text}");

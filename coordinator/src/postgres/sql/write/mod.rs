@@ -5,9 +5,12 @@
 //! set a vector locks its existing rows before it inserts any. It can deadlock with a batch that
 //! creates the same entry, in which case the aborted write is retried.
 
+mod statements;
+
+pub(super) use statements::{ReplacePolicy, merge, restore};
+
 use super::idempotency::{IdempotentOutcome, IdempotentPart, UnitOutcome, write_on_session};
-use super::read::{NOT_EXPIRED, by_id_sql};
-use super::row::{encode_ttl, etag, has_etag};
+use super::row::{encode_ttl, etag};
 use crate::postgres::pool::pipeline::{self, BoundStatement, PlanMode, TransactionSpec, WriteOutput};
 use crate::postgres::pool::statement::EncodedVector;
 use crate::postgres::pool::{Checkout, ShardError, WorkerPool, WorkerSession};
@@ -16,6 +19,7 @@ use atoll_proto::ETag;
 use atoll_proto::api::entry::Metadata;
 use atoll_proto::types::quota::QuotaLimit;
 use serde::{Deserialize, Serialize};
+use statements::{insert_statement, lock_statement, update_statement};
 use std::num::NonZeroU32;
 use std::time::SystemTime;
 use tokio::time::Instant;
@@ -309,195 +313,5 @@ impl ColumnArrays {
     }
 }
 
-/// Returns the CTE that turns the parameters into rows. `$1` to `$5` are the namespaces, keys,
-/// values, metadata and tags. `$6` is the collection's TTL in seconds, and `$7` the rows' own TTLs.
-/// `$8` are the embeddings, and `$9` is true for each row that keeps its stored embedding.
-fn input_cte(table: &ShardTable) -> String {
-    let (embedding_param, embedding_column) = if table.has_vectors() {
-        (format!(", $8::{}[], $9::bool[]", table.vector_type()), ", embedding, keeps_vector")
-    } else {
-        (String::new(), "")
-    };
-
-    format!(
-        "with input as materialized (select place, namespace, key, value, metadata, \
-         array(select jsonb_array_elements_text(tags)) as tags{embedding_column}, ttl_seconds, \
-         now() as created_at, now() + make_interval(secs => coalesce(ttl_seconds, $6::float8)) as expires_at \
-         from unnest($1::text[], $2::text[], $3::text[], $4::jsonb[], $5::jsonb[], $7::int8[]{embedding_param}) \
-         with ordinality as t(namespace, key, value, metadata, tags, ttl_seconds{embedding_column}, place))"
-    )
-}
-
-/// Returns a statement that locks the rows of both steps in ID order. Each step orders only its own
-/// locks, so two batches with the same IDs in different steps could otherwise deadlock.
-fn lock_statement(table: &ShardTable) -> String {
-    format!(
-        "select 1 from {quoted} where (namespace, key) in \
-         (select * from unnest($1::text[] || $2::text[], $3::text[] || $4::text[])) order by namespace, key for update",
-        quoted = table.quoted(),
-    )
-}
-
-/// Returns the upsert for rows that may be inserted. It selects the columns of `outcome_query`.
-fn insert_statement(table: &ShardTable, rule: WriteRule) -> String {
-    let policy = match rule {
-        WriteRule::InsertOnly => ReplacePolicy::Expired,
-        WriteRule::Upsert | WriteRule::UpdateOnly | WriteRule::IfMatch(_) => ReplacePolicy::AnyWithSeenVersion,
-    };
-
-    format!(
-        "{input}, known as (select i.*, s.version as seen, s.updated_at as seen_at from input as i \
-         left join lateral (select version, updated_at {stored}) as s on true), \
-         written as ({merge} returning namespace, key, version, updated_at, (xmax = 0 or created_at = now()) as created, \
-         updated_at = now() as changed) {answer}",
-        input = input_cte(table),
-        stored = by_id_sql(table, "i.namespace", "i.key"),
-        merge = merge(table, "known", policy),
-        // An unwritten row that the snapshot does not see was inserted concurrently, so it defaults
-        // to version 1 and the current time.
-        answer = outcome_query("known as i", "i.seen, 1", "i.seen_at, now()"),
-    )
-}
-
-/// The existing rows that a merge may overwrite.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReplacePolicy {
-    /// Any row.
-    Any,
-    /// Any row. The input's `seen` column holds the version in the statement's snapshot. A row that
-    /// was changed concurrently is rewritten even if it is identical, because `returning` reports
-    /// the current version only for written rows.
-    AnyWithSeenVersion,
-    /// Only expired rows.
-    Expired,
-}
-
-/// Returns an upsert from `rows`, a relation with an entry's content columns, `ttl_seconds`,
-/// `expires_at` and `created_at`. A `created_at` other than `now()` replaces the stored one.
-///
-/// An entry with unchanged content keeps its version and timestamps, but its TTL is renewed. An
-/// expired entry counts as absent, so its replacement gets version 1 and a new `created_at`.
-///
-/// Like every other write, this orders rows by the table's `"C"` collation, whatever the database's
-/// locale.
-pub(super) fn merge(table: &ShardTable, rows: &str, policy: ReplacePolicy) -> String {
-    let quoted = table.quoted();
-    let (embedding_column, embedding_update, old_embedding, new_embedding) = if table.has_vectors() {
-        (", embedding", ", embedding = excluded.embedding", ", e.embedding", ", excluded.embedding")
-    } else {
-        ("", "", "", "")
-    };
-
-    let changed = format!(
-        "((e.expires_at <= now()) is true or excluded.created_at not in (now(), e.created_at) \
-         or (e.value, e.metadata, e.tags{old_embedding}) is distinct from \
-         (excluded.value, excluded.metadata, excluded.tags{new_embedding}))"
-    );
-    let changed_or_renewed = format!("{changed} or e.expires_at is distinct from excluded.expires_at");
-    let (version, condition) = match policy {
-        ReplacePolicy::Any => ("1", changed_or_renewed),
-        ReplacePolicy::AnyWithSeenVersion => {
-            ("coalesce(seen, 0) + 1", format!("{changed_or_renewed} or e.version + 1 <> excluded.version"))
-        }
-        ReplacePolicy::Expired => ("1", "e.expires_at <= now()".to_owned()),
-    };
-
-    format!(
-        "insert into {quoted} as e \
-         (namespace, key, value, metadata, tags{embedding_column}, version, created_at, updated_at, expires_at, \
-         ttl_seconds) select namespace, key, value, metadata, tags{embedding_column}, \
-         {version}, created_at, now(), expires_at, ttl_seconds from {rows} \
-         order by namespace collate \"C\", key collate \"C\" \
-         on conflict (namespace, key) do update set value = excluded.value, metadata = excluded.metadata, \
-         tags = excluded.tags{embedding_update}, \
-         version = case when e.expires_at <= now() then 1 else e.version + {changed}::int end, \
-         updated_at = case when {changed} then now() else e.updated_at end, expires_at = excluded.expires_at, \
-         ttl_seconds = excluded.ttl_seconds, created_at = case when e.expires_at <= now() \
-         or excluded.created_at <> now() then excluded.created_at else e.created_at end where {condition}"
-    )
-}
-
-/// Returns a statement that restores `rows`, a relation with all entry columns, with their original
-/// versions and timestamps.
-///
-/// An existing entry is preserved, because it was written after the backup or is already restored.
-/// Expired entries count as absent, both in `rows` and in the table.
-pub(super) fn restore(table: &ShardTable, rows: &str) -> String {
-    let quoted = table.quoted();
-    let (embedding_column, embedding_update) =
-        if table.has_vectors() { (", embedding", ", embedding = excluded.embedding") } else { ("", "") };
-    let columns = format!(
-        "namespace, key, value, metadata, tags{embedding_column}, version, created_at, updated_at, expires_at, \
-         ttl_seconds"
-    );
-
-    format!(
-        "insert into {quoted} as e ({columns}) select {columns} from {rows} where {NOT_EXPIRED} \
-         order by namespace collate \"C\", key collate \"C\" \
-         on conflict (namespace, key) do update set value = excluded.value, metadata = excluded.metadata, \
-         tags = excluded.tags{embedding_update}, version = excluded.version, created_at = excluded.created_at, \
-         updated_at = excluded.updated_at, expires_at = excluded.expires_at, ttl_seconds = excluded.ttl_seconds \
-         where e.expires_at <= now()"
-    )
-}
-
-/// Returns the update for rows that cannot be inserted. It selects the columns of `outcome_query`.
-/// For `IfMatch`, the ETag is bound as the 2 parameters after those of `input_cte`.
-fn update_statement(table: &ShardTable, rule: WriteRule) -> String {
-    let quoted = table.quoted();
-    let (embedding_update, old_embedding, new_embedding) = if table.has_vectors() {
-        (
-            ", embedding = case when i.keeps_vector then e.embedding else i.embedding end",
-            ", e.embedding",
-            ", case when i.keeps_vector then e.embedding else i.embedding end",
-        )
-    } else {
-        ("", "", "")
-    };
-
-    let changed = format!(
-        "((e.value, e.metadata, e.tags{old_embedding}) is distinct from (i.value, i.metadata, i.tags{new_embedding}))"
-    );
-    let condition = match rule {
-        // Write even if nothing changes, so that an unwritten row always means an ETag mismatch.
-        WriteRule::IfMatch(_) => has_etag("found", if table.has_vectors() { 10 } else { 8 }),
-        // The rule forbids updates, and a row that keeps its vector cannot be inserted.
-        WriteRule::InsertOnly => "false".to_owned(),
-        // If a row changed during the lock wait, the update first sees its old version. The version
-        // test makes PostgreSQL recheck the current row.
-        WriteRule::Upsert | WriteRule::UpdateOnly => {
-            format!("({changed} or e.expires_at is distinct from i.expires_at or e.version <> found.version)")
-        }
-    };
-
-    // Like every other write, `found` locks rows in ID order to prevent deadlocks. The locks also
-    // keep those rows from changing before the update.
-    format!(
-        "{input}, found as (select e.namespace, e.key, e.version, e.updated_at from {quoted} as e \
-         join input as i on e.namespace = i.namespace and e.key = i.key \
-         where e.expires_at is null or e.expires_at > now() order by e.namespace, e.key for update of e), \
-         written as (update {quoted} as e set value = i.value, metadata = i.metadata, tags = i.tags{embedding_update}, \
-         version = e.version + {changed}::int, updated_at = case when {changed} then now() else e.updated_at end, \
-         expires_at = i.expires_at, ttl_seconds = i.ttl_seconds from input as i join found using (namespace, key) \
-         where e.namespace = i.namespace and e.key = i.key and {condition} \
-         returning e.namespace, e.key, e.version, e.updated_at, false as created, \
-         e.updated_at = now() as changed) {answer}",
-        input = input_cte(table),
-        answer = outcome_query("input as i join found as e using (namespace, key)", "e.version", "e.updated_at"),
-    )
-}
-
-/// Selects, for each row that was written or exists: its input position, outcome, version and
-/// modification time. `old_version` and `old_time` are the SQL expressions for an unwritten row.
-fn outcome_query(rows: &str, old_version: &str, old_time: &str) -> String {
-    format!(
-        "select i.place, case when w.created then 'c' when w.changed then 'u' when w.version is not null then 's' \
-         else 'k' end::\"char\", \
-         coalesce(w.version, {old_version}), coalesce(w.updated_at, {old_time}) \
-         from {rows} left join written as w using (namespace, key)"
-    )
-}
-
 #[cfg(test)]
-#[path = "write_tests.rs"]
 mod tests;

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::postgres::sql::testing::{assert_sql_snapshot, table_with_vectors, table_without_vectors};
+use crate::postgres::sql::testing::{assert_sql_snapshot, one_line, table_with_vectors, table_without_vectors};
 use atoll_proto::{CollectionName, CollectionSettings, Vector};
 
 fn table() -> ShardTable {
@@ -51,7 +51,7 @@ fn row_with_a_null_vector_is_inserted() {
 
 #[test]
 fn merge_orders_by_id_and_rewrites_concurrently_changed_rows() {
-    let text = merge(&table(), "known", ReplacePolicy::AnyWithSeenVersion);
+    let text = one_line(&merge(&table(), "known", ReplacePolicy::AnyWithSeenVersion));
     assert!(
         text.contains(
             ", coalesce(seen, 0) + 1, created_at, now(), expires_at, ttl_seconds from known \
@@ -60,7 +60,7 @@ fn merge_orders_by_id_and_rewrites_concurrently_changed_rows() {
         "{text}"
     );
     assert!(text.ends_with(" or e.version + 1 <> excluded.version"), "{text}");
-    assert!(merge(&table(), "input", ReplacePolicy::Expired).ends_with(" where e.expires_at <= now()"));
+    assert!(one_line(&merge(&table(), "input", ReplacePolicy::Expired)).ends_with(" where e.expires_at <= now()"));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn update_reports_rows_as_of_their_lock() {
         (WriteRule::IfMatch(ETag::UNMATCHABLE), " = $11::int8)"),
     ];
     for (rule, condition) in rules {
-        let text = update_statement(&table(), rule);
+        let text = one_line(&update_statement(&table(), rule));
         assert!(text.contains(&format!("{condition} returning ")), "{text}");
         assert!(
             text.ends_with(" join found as e using (namespace, key) left join written as w using (namespace, key)"),
