@@ -59,6 +59,10 @@ const FORCE_NEW_CLUSTER_DELAY: Duration = Duration::from_secs(10);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// Maximum number of requests that may wait for a connection to one worker. Further ones get status
+/// 429.
+const MAX_POOL_WAITERS: usize = 256;
+
 /// The reason why a coordinator failed to start or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
@@ -350,7 +354,7 @@ fn pool_settings(config: &Config, credentials: &Credentials) -> Result<PoolSetti
         password: config.postgres_password()?,
         tls: credentials.postgres.clone(),
         pool_size: config.postgres.pool_size,
-        max_waiters: config.postgres.queue,
+        max_waiters: MAX_POOL_WAITERS,
         statement_timeout: config.statement_timeout(),
     })
 }

@@ -191,9 +191,6 @@ pub struct PostgresClientSettings {
     /// counted as at least 2.
     #[serde(default)]
     pub pool_size: usize,
-    /// Maximum number of requests that may wait for a connection to one worker.
-    #[serde(default = "default_queue")]
-    pub queue: usize,
 }
 
 /// The `[limits]` section.
@@ -347,10 +344,6 @@ fn default_initial_groups() -> u32 {
 
 fn default_replicas() -> u32 {
     1
-}
-
-fn default_queue() -> usize {
-    256
 }
 
 impl Config {

@@ -55,16 +55,12 @@ fn invalid_setting_is_reported_by_key() {
     );
     assert_eq!(rejected_key("password_file = \"p\"", "password_file = \"p\"\nca_file = \"ca\""), "postgres.ca_file");
     for (section, keys) in [
-        ("postgres", &["queue"][..]),
-        ("limits", &["body_bytes", "memory_bytes", "deadline_ms", "concurrency", "streams", "idle_ms"]),
+        ("limits", &["body_bytes", "memory_bytes", "deadline_ms", "concurrency", "streams", "idle_ms"][..]),
         ("import", &["batch_rows", "batch_bytes", "parallel"]),
         ("cache", &["ttl_seconds"]),
     ] {
         for key in keys {
-            let text = match section {
-                "postgres" => format!("{VALID_CONFIG}\n{key} = 0"),
-                other => format!("{VALID_CONFIG}\n[{other}]\n{key} = 0"),
-            };
+            let text = format!("{VALID_CONFIG}\n[{section}]\n{key} = 0");
             assert_eq!(rejected_key(VALID_CONFIG, &text), format!("{section}.{key}"));
         }
     }
@@ -80,6 +76,16 @@ fn invalid_setting_is_reported_by_key() {
         load(&VALID_CONFIG.replace(bootstrap, "bootstrap = true\ncolour = 1")),
         Err(ConfigError::Read(_))
     ));
+}
+
+#[test]
+fn unknown_setting_is_named_in_the_error() {
+    // `VALID_CONFIG` ends in the `[postgres]` section.
+    for (lines, name) in [("queue = 0", "queue"), ("[limits]\ncolour = 1", "colour")] {
+        let error = load(&format!("{VALID_CONFIG}\n{lines}")).unwrap_err();
+        let message = atoll_proto::error_chain(&error);
+        assert!(message.contains(&format!("unknown field `{name}`, expected one of")), "{message}");
+    }
 }
 
 #[test]

@@ -132,9 +132,8 @@ impl Config {
     }
 
     fn validate_positive_settings(&self) -> Result<(), ConfigError> {
-        let Self { postgres, limits, import, cache, failover, moves, .. } = self;
+        let Self { limits, import, cache, failover, moves, .. } = self;
         let positive_settings = [
-            ("postgres.queue", postgres.queue),
             ("limits.body_bytes", limits.body_bytes),
             ("limits.memory_bytes", limits.memory_bytes),
             ("limits.deadline_ms", limits.deadline_ms as usize),
