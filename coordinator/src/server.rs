@@ -3,7 +3,7 @@
 use crate::agents::{AgentClient, AgentStatusCache};
 use crate::cache::results::ResultCache;
 use crate::cache::shared::{self, CacheCipher, SharedCache};
-use crate::config::{ClusterSettings, Config, ConfigError, Credentials, ImportLimits};
+use crate::config::{ClusterSettings, Config, ConfigError, Credentials};
 use crate::consistency::FreshnessTracker;
 use crate::control::archive::{RestoreDriver, RestoreFlags, RestoreStartError};
 use crate::control::diagnostics::Diagnostics;
@@ -62,6 +62,13 @@ const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of requests that may wait for a connection to one worker. Further ones get status
 /// 429.
 const MAX_POOL_WAITERS: usize = 256;
+
+/// Number of rows at which an import batch is full.
+const IMPORT_BATCH_ROWS: usize = 1_000;
+/// Size of NDJSON at which an import batch is full.
+const IMPORT_BATCH_BYTES: usize = 8 * 1024 * 1024;
+/// Number of batches that one import writes concurrently. It writes fewer while searches are slow.
+const MAX_IMPORT_BATCHES_IN_FLIGHT: usize = 6;
 
 /// The reason why a coordinator failed to start or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
@@ -359,11 +366,13 @@ fn pool_settings(config: &Config, credentials: &Credentials) -> Result<PoolSetti
     })
 }
 
-fn import_settings(config: &Config) -> ImportSettings {
-    let ImportLimits { batch_rows, batch_bytes, parallel } = config.import;
-    let throttle = Arc::new(ImportThrottle::new(parallel));
-
-    ImportSettings { batch_rows, batch_bytes, throttle, max_line_bytes: limits::MAX_IMPORT_LINE_BYTES }
+fn import_settings() -> ImportSettings {
+    ImportSettings {
+        batch_rows: IMPORT_BATCH_ROWS,
+        batch_bytes: IMPORT_BATCH_BYTES,
+        throttle: Arc::new(ImportThrottle::new(MAX_IMPORT_BATCHES_IN_FLIGHT)),
+        max_line_bytes: limits::MAX_IMPORT_LINE_BYTES,
+    }
 }
 
 fn raft_settings(config: &Config, options: &ServeOptions, credentials: &Credentials, restores: bool) -> RaftSettings {
@@ -477,7 +486,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
     let shared = redis.map(|server| SharedCache::start(server, cipher, metrics.clone()));
     let cache = ResultCache::new(&config.cache, shared.clone(), freshness.clone(), metrics.clone());
 
-    let import_settings = import_settings(config);
+    let import_settings = import_settings();
     let searcher = Searcher::new(SearcherDeps {
         routing_watch: routing_watch.clone(),
         workers: workers.clone(),

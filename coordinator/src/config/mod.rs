@@ -71,9 +71,6 @@ pub struct Config {
     /// Limits on requests.
     #[serde(default)]
     pub limits: RequestLimits,
-    /// Batching and parallelism of imports.
-    #[serde(default)]
-    pub import: ImportLimits,
     /// Recall monitoring.
     #[serde(default)]
     pub search: SearchSettings,
@@ -260,18 +257,6 @@ pub struct MoveDriverSettings {
     pub retry_delay_ms: u64,
 }
 
-/// The `[import]` section.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct ImportLimits {
-    /// Maximum number of rows in an import batch.
-    pub batch_rows: usize,
-    /// Maximum size of an import batch, in bytes of NDJSON.
-    pub batch_bytes: usize,
-    /// Number of batches that one import writes concurrently. It writes fewer while searches are slow.
-    pub parallel: usize,
-}
-
 /// The `[search]` section.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -315,12 +300,6 @@ impl Default for FailoverSettings {
 impl Default for MoveDriverSettings {
     fn default() -> Self {
         Self { retry_delay_ms: 500 }
-    }
-}
-
-impl Default for ImportLimits {
-    fn default() -> Self {
-        Self { batch_rows: 1_000, batch_bytes: 8 * 1024 * 1024, parallel: 6 }
     }
 }
 

@@ -56,7 +56,6 @@ fn invalid_setting_is_reported_by_key() {
     assert_eq!(rejected_key("password_file = \"p\"", "password_file = \"p\"\nca_file = \"ca\""), "postgres.ca_file");
     for (section, keys) in [
         ("limits", &["body_bytes", "memory_bytes", "deadline_ms", "concurrency", "streams", "idle_ms"][..]),
-        ("import", &["batch_rows", "batch_bytes", "parallel"]),
         ("cache", &["ttl_seconds"]),
     ] {
         for key in keys {
@@ -81,7 +80,9 @@ fn invalid_setting_is_reported_by_key() {
 #[test]
 fn unknown_setting_is_named_in_the_error() {
     // `VALID_CONFIG` ends in the `[postgres]` section.
-    for (lines, name) in [("queue = 0", "queue"), ("[limits]\ncolour = 1", "colour")] {
+    for (lines, name) in
+        [("queue = 0", "queue"), ("[limits]\ncolour = 1", "colour"), ("[import]\nbatch_rows = 0", "import")]
+    {
         let error = load(&format!("{VALID_CONFIG}\n{lines}")).unwrap_err();
         let message = atoll_proto::error_chain(&error);
         assert!(message.contains(&format!("unknown field `{name}`, expected one of")), "{message}");

@@ -132,7 +132,7 @@ impl Config {
     }
 
     fn validate_positive_settings(&self) -> Result<(), ConfigError> {
-        let Self { limits, import, cache, failover, moves, .. } = self;
+        let Self { limits, cache, failover, moves, .. } = self;
         let positive_settings = [
             ("limits.body_bytes", limits.body_bytes),
             ("limits.memory_bytes", limits.memory_bytes),
@@ -141,9 +141,6 @@ impl Config {
             ("limits.streams", limits.streams),
             ("limits.connections", limits.connections),
             ("limits.idle_ms", limits.idle_ms as usize),
-            ("import.batch_rows", import.batch_rows),
-            ("import.batch_bytes", import.batch_bytes),
-            ("import.parallel", import.parallel),
             ("cache.ttl_seconds", cache.ttl_seconds as usize),
             ("failover.nonce_interval_seconds", failover.nonce_interval_seconds as usize),
             ("moves.retry_delay_ms", moves.retry_delay_ms as usize),
