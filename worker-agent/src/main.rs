@@ -99,7 +99,7 @@ fn execute(cli: AgentCli) -> anyhow::Result<()> {
     logging::init(EnvFilter::try_new(&cli.log).with_context(|| format!("invalid log filter {:?}", cli.log))?);
 
     match cli.command {
-        None => run_agent(load_config(cli.run)?),
+        None => run_agent(cli.run),
         Some(AgentSubcommand::Config { schema: true }) => {
             println!("{}", serde_json::to_string_pretty(&schemars::schema_for!(AgentConfig))?);
             Ok(())
@@ -145,13 +145,14 @@ fn list_backups(arguments: RunArguments, verify: bool) -> anyhow::Result<()> {
 
 fn load_config(arguments: RunArguments) -> anyhow::Result<AgentConfig> {
     let path = arguments.config.ok_or_else(|| anyhow!("--config FILE is required"))?;
-    let overrides = ConfigOverrides { bin: arguments.pg_bin, stop_on_stdin_eof: arguments.stop_on_stdin_eof };
+    let overrides = ConfigOverrides { bin: arguments.pg_bin };
     Ok(AgentConfig::load(&path, &overrides)?)
 }
 
-fn run_agent(config: AgentConfig) -> anyhow::Result<()> {
+fn run_agent(arguments: RunArguments) -> anyhow::Result<()> {
+    let stop_on_stdin_eof = arguments.stop_on_stdin_eof;
+    let config = load_config(arguments)?;
     let runtime = tokio::runtime::Runtime::new().context("failed to start the async runtime")?;
-    let stop_on_stdin_eof = config.stop_on_stdin_eof;
 
     let result = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;

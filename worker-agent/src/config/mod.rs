@@ -64,10 +64,6 @@ pub struct AgentConfig {
     /// Accept a pgvector older than 0.8.4, which can corrupt HNSW indexes.
     #[serde(default)]
     pub allow_old_pgvector: bool,
-    /// Stop when standard input is closed. This ties the agent's lifetime to the process that
-    /// started it.
-    #[serde(default)]
-    pub stop_on_stdin_eof: bool,
     /// Allow non-loopback addresses without TLS, including those of coordinators and of an external
     /// server.
     #[serde(default)]
@@ -147,8 +143,6 @@ impl Default for StatsSection {
 pub struct ConfigOverrides {
     /// The value of `--pg-bin`.
     pub bin: Option<PathBuf>,
-    /// The value of `--stop-on-stdin-eof`.
-    pub stop_on_stdin_eof: bool,
 }
 
 /// An error from loading or validating the configuration.
@@ -191,7 +185,6 @@ impl AgentConfig {
         if let Some(bin) = &overrides.bin {
             config.postgres.bin = Some(bin.clone());
         }
-        config.stop_on_stdin_eof |= overrides.stop_on_stdin_eof;
         if config.mode == WorkerMode::External && config.identity_file.is_none() {
             config.identity_file = Some(path.with_extension("identity"));
         }

@@ -37,6 +37,7 @@ fn minimal_config_gets_defaults() {
 fn unknown_keys_are_errors() {
     assert!(load(&format!("{MINIMAL_CONFIG}colour = 1\n")).is_err());
     assert!(load(&format!("colour = 1\n{MINIMAL_CONFIG}")).is_err());
+    assert!(load(&format!("stop_on_stdin_eof = true\n{MINIMAL_CONFIG}")).is_err(), "it is only a flag");
 }
 
 #[test]
@@ -119,10 +120,9 @@ fn flags_override_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("agent.toml");
     std::fs::write(&path, MINIMAL_CONFIG).unwrap();
-    let overrides = ConfigOverrides { bin: Some("/opt/pg/bin".into()), stop_on_stdin_eof: true };
+    let overrides = ConfigOverrides { bin: Some("/opt/pg/bin".into()) };
     let config = AgentConfig::load(&path, &overrides).unwrap();
     assert_eq!(config.postgres.bin.as_deref(), Some(Path::new("/opt/pg/bin")));
-    assert!(config.stop_on_stdin_eof);
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn write_config(directory: &Path, text: &str) -> PathBuf {
 fn environment_overrides_config_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = write_config(directory.path(), VALID_CONFIG);
-    let arguments = ["config", "--config", path.to_str().unwrap(), "--stop-on-stdin-eof"];
+    let arguments = ["config", "--config", path.to_str().unwrap(), "--pg-bin", "/x/bin"];
     let environment = [
         ("ATOLL_AGENT__POSTGRES__SHARED_BUFFERS_MB", "32"),
         ("ATOLL_AGENT__NAME", "w2"),
@@ -33,7 +33,7 @@ fn environment_overrides_config_file() {
     let output = run_agent(&arguments, &environment);
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    for line in ["name = \"w2\"", "shared_buffers_mb = 32", "port = 7900", "stop_on_stdin_eof = true", ":1\", \"http"] {
+    for line in ["name = \"w2\"", "shared_buffers_mb = 32", "port = 7900", "bin = \"/x/bin\"", ":1\", \"http"] {
         assert!(stdout.contains(line), "{line}\n{stdout}");
     }
 }
