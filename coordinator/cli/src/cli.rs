@@ -12,6 +12,23 @@ use futures::future::LocalBoxFuture;
 
 type CommandFuture<'a> = LocalBoxFuture<'a, Result<(), CommandError>>;
 
+/// The subcommands that `atoll --help` lists under one heading.
+struct HelpGroup {
+    heading: &'static str,
+    commands: &'static [&'static str],
+}
+
+const HELP_GROUPS: &[HelpGroup] = &[
+    HelpGroup { heading: "Get started", commands: &["dev", "sample", "plan"] },
+    HelpGroup { heading: "Write, read and search", commands: &["put", "get", "search", "sql"] },
+    HelpGroup { heading: "Organize entries", commands: &["collection", "alias", "namespace"] },
+    HelpGroup { heading: "Import, export and back up", commands: &["import", "export", "backup", "restore"] },
+    HelpGroup { heading: "Monitor", commands: &["status", "doctor", "recall"] },
+    HelpGroup { heading: "Run a cluster", commands: &["serve", "config", "coordinator", "worker", "group", "key"] },
+    HelpGroup { heading: "Move shards", commands: &["shard", "move", "rebalance"] },
+    HelpGroup { heading: "Integrate with other tools", commands: &["openapi", "completions"] },
+];
+
 const AFTER_HELP: &str = "\
 Examples:
   atoll dev --sample                                  Run a local cluster with 5,000 sample entries
@@ -41,7 +58,7 @@ Exit status:
 
 /// Run and manage Atoll, a shard coordinator for vector search on PostgreSQL.
 #[derive(Debug, Parser)]
-#[command(name = "atoll", version, propagate_version = true, after_help = AFTER_HELP)]
+#[command(name = "atoll", version, propagate_version = true, help_template = help_template(), after_help = AFTER_HELP)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) connection: ConnectionArgs,
@@ -49,7 +66,7 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-/// The top-level subcommands.
+/// The top-level subcommands. Each must be in one of the `HELP_GROUPS`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a coordinator.
@@ -196,6 +213,30 @@ impl Command {
     }
 }
 
+/// Returns the template of `atoll --help`. It lists the subcommands by task, because clap has no
+/// headings for subcommands.
+fn help_template() -> String {
+    let root = Command::augment_subcommands(clap::Command::new("atoll"));
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
+    let name_width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
+
+    let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n\n");
+    for HelpGroup { heading, commands } in HELP_GROUPS {
+        template.push_str(&format!("{header}{heading}:{header:#}\n"));
+        for command in commands.iter().filter_map(|name| root.find_subcommand(name)) {
+            let name = command.get_name();
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            template.push_str(&format!("  {literal}{name:name_width$}{literal:#}  {about}\n"));
+        }
+        template.push('\n');
+    }
+
+    template.push_str("Run `atoll help <COMMAND>` for a command's arguments and options.\n\n");
+    template.push_str(&format!("{header}Options:{header:#}\n{{options}}{{after-help}}"));
+    template
+}
+
 /// Generates the script in memory, because `generate` panics if a write fails.
 fn completion_script(shell: Shell) -> String {
     let mut script: Vec<u8> = Vec::new();
@@ -219,6 +260,27 @@ mod tests {
     #[test]
     fn clap_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn every_visible_subcommand_is_in_exactly_one_help_group() {
+        let root = Cli::command();
+        let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut names: Vec<&str> = visible.map(clap::Command::get_name).collect();
+        names.sort_unstable();
+
+        let mut grouped: Vec<&str> = HELP_GROUPS.iter().flat_map(|group| group.commands).copied().collect();
+        grouped.sort_unstable();
+
+        assert_eq!(grouped, names);
+    }
+
+    #[test]
+    fn help_lists_subcommands_under_their_headings() {
+        let help = Cli::command().render_help().to_string();
+
+        assert!(help.contains("\n\nGet started:\n  dev          Run a complete local cluster"), "{help}");
+        assert!(help.contains("--url <URL>") && !help.contains("Commands:"), "{help}");
     }
 
     #[test]
