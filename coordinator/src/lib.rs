@@ -22,7 +22,7 @@
 //! 7. [`routing`]: validates requests, maps them to shards, and retries across moves and failovers.
 //! 8. [`raft`], [`agents`]: the replicated catalog; the agent client and status cache.
 //! 9. [`postgres::sql`]: the SQL statements.
-//! 10. [`postgres::pool`]: connections, pipelining and admission control.
+//! 10. [`postgres::pool`]: connections, pipelining and lock waits.
 //! 11. [`consistency`], [`auth`], [`fairness`], `traces`: tracks writes and LSNs to detect stale
 //!     cached results; API keys; each key's share of limited resources; distributed tracing.
 //! 12. [`config`], [`telemetry`]: settings and credentials; metrics.

@@ -4,7 +4,7 @@
 use super::endpoint::Endpoint;
 use super::error::EmbedError;
 use crate::config::{ConfigError, EmbedderSettings};
-use crate::fairness::{FairPermit, FairSemaphore};
+use crate::fairness::{FairSemaphore, Permit};
 use crate::routing::vectors;
 use crate::telemetry::Metrics;
 use atoll_common::backoff::Backoff;
@@ -96,7 +96,7 @@ impl Embedder {
     /// Embeds one batch within the embedder's timeout. Does not start a retry after `deadline`.
     async fn call(
         &self,
-        permit: FairPermit,
+        permit: Permit,
         prefix: &str,
         texts: &[&str],
         collection: &CollectionSettings,
@@ -141,7 +141,7 @@ impl Embedder {
     /// after a disconnect, so a client with short deadlines could otherwise exceed its share.
     async fn attempt(
         &self,
-        permit: Arc<FairPermit>,
+        permit: Arc<Permit>,
         inputs: Arc<[String]>,
         collection: &CollectionSettings,
         call_deadline: Instant,

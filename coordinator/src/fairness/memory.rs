@@ -124,8 +124,8 @@ impl RequestMemory {
         REQUEST.try_with(Clone::clone).ok().flatten()
     }
 
-    /// Runs `work` as a part of this request. An offloaded poll first waits for its key's turn on a
-    /// CPU. It holds the permit only during the poll, so this wait cannot deadlock.
+    /// Runs `work` as a part of this request. An offloaded poll first waits for a CPU's
+    /// permit. It holds the permit only during the poll, so this wait cannot deadlock.
     pub async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
         loop {
             // An MCP tool polls its request to the API, and may already hold a permit.

@@ -3,9 +3,10 @@
 //!
 //! - A [`SharedQuota`] rejects what exceeds a key's share: requests, streams, permits to wait for
 //!   a failover, and the [`memory`] of requests.
-//! - A [`FairSemaphore`] makes keys take turns: embedder calls, recall measurements, exports and
-//!   large exact scans.
-//! - [`WorkerShares`] keeps a key's backlog out of a worker's connection queue.
+//! - A worker's [`Scheduler`] makes requests wait for permits: for connections, agent calls, exports,
+//!   large exact scans and lock waits.
+//! - A [`FairSemaphore`] is a scheduler with one class: for embedder calls, recall measurements or
+//!   the CPUs of large requests.
 //! - The [`ImportThrottle`] makes all keys' imports yield to searches.
 //!
 //! The middleware stores the request's [`Claimant`] in a task-local value, from which these types
@@ -15,18 +16,16 @@ mod channel;
 mod import_throttle;
 pub mod memory;
 mod memory_size;
-mod queue;
 mod quota;
 mod rate_limit;
-mod worker;
+mod scheduler;
 
 pub use channel::{STREAM_CHANNEL_BYTES, STREAM_CHANNEL_ITEMS, send_sized};
 pub use import_throttle::ImportThrottle;
 pub use memory_size::{MemorySize, chunk_ranges};
-pub use queue::{Backlog, FairPermit, FairSemaphore, KeyTurn};
 pub use quota::{QuotaPermit, SharedQuota};
 pub use rate_limit::RateLimiters;
-pub use worker::{TurnError, TurnKind, WorkerShares};
+pub use scheduler::{AcquireError, FairSemaphore, Permit, Scheduler};
 
 use atoll_core::fairness::Claimant;
 use tokio::task::futures::TaskLocalFuture;

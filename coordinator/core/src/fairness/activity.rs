@@ -8,7 +8,7 @@ const ACTIVITY_WINDOW_MS: u64 = 2_000;
 
 /// The last uses of a resource by 2 different accounts.
 #[derive(Debug, Default)]
-pub struct RecentActivity {
+pub(super) struct RecentActivity {
     /// The account of the latest use, and that use's time.
     latest: Option<(Account, u64)>,
     /// The time of the latest use by any other account.
@@ -17,7 +17,7 @@ pub struct RecentActivity {
 
 impl RecentActivity {
     /// Records a use at `now_ms` on a monotonic clock. Returns whether another account is active.
-    pub fn record(&mut self, account: Account, now_ms: u64) -> bool {
+    pub(super) fn record(&mut self, account: Account, now_ms: u64) -> bool {
         if let Some((previous, previous_ms)) = self.latest.replace((account, now_ms))
             && previous != account
         {

@@ -22,7 +22,6 @@ mod schedule;
 mod simulation;
 mod wait;
 
-pub use activity::RecentActivity;
 pub use admission::{AdmissionController, PoolLoad};
 pub use claimant::{Account, Claimant};
 pub use connections::ConnectionTable;

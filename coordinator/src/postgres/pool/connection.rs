@@ -5,14 +5,12 @@
 //! the statement. It also closes the connection, because a late cancel request could hit the next
 //! user's statement.
 
-use super::admission::AdmissionController;
 use super::manager::SessionManager;
 use super::session::WorkerSession;
+use crate::fairness::{Permit, Scheduler};
 use atoll_proto::error_chain;
 use deadpool::managed::Object;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
 
 /// A checked-out connection. Dropping it between `start` and `finish` cancels the running
 /// statement.
@@ -20,19 +18,14 @@ pub struct PooledConnection {
     object: Option<Object<SessionManager>>,
     worker: String,
     in_progress: bool,
-    admission: Arc<AdmissionController>,
+    scheduler: Scheduler,
     /// Declared last, so that it is released only after `object` has returned to the pool.
-    _permit: OwnedSemaphorePermit,
+    _permit: Permit,
 }
 
 impl PooledConnection {
-    pub(crate) fn new(
-        object: Object<SessionManager>,
-        worker: String,
-        admission: Arc<AdmissionController>,
-        permit: OwnedSemaphorePermit,
-    ) -> Self {
-        Self { object: Some(object), worker, in_progress: false, admission, _permit: permit }
+    pub(crate) fn new(object: Object<SessionManager>, worker: String, scheduler: Scheduler, permit: Permit) -> Self {
+        Self { object: Some(object), worker, in_progress: false, scheduler, _permit: permit }
     }
 
     /// Returns the session and marks the connection as busy until [`Self::finish`].
@@ -44,7 +37,7 @@ impl PooledConnection {
     /// Marks all statements as complete, so that the connection can be reused.
     pub fn finish(&mut self) {
         self.in_progress = false;
-        self.admission.record_response();
+        self.scheduler.record_response();
     }
 
     /// Closes the connection. The server rolls back any open transaction.

@@ -1,11 +1,12 @@
 //! Runs a request's statements on a connection of a [`WorkerPool`], and repeats them after a lock
 //! timeout.
 
-use super::lock_wait::{LockTurn, LockWaits, TableAccess, TableQueue, probe_sql};
+use super::lock_wait::{self, AttemptMode, TableAccess, TableQueue, probe_sql};
 use super::session::WorkerSession;
 use super::worker_pool::time_reserve;
-use crate::fairness::{KeyTurn, TurnKind};
+use crate::fairness::Permit;
 use crate::postgres::pool::{PooledConnection, ShardError, WorkerPool};
+use atoll_core::fairness::WorkClass;
 use std::future::poll_fn;
 use std::mem;
 use std::pin::{Pin, pin};
@@ -15,10 +16,10 @@ use tokio::time::{Instant, timeout_at};
 use tokio_postgres::Error;
 use tokio_postgres::error::SqlState;
 
-/// A connection, with the API key's turn to use it.
+/// A connection, with the API key's permit to run a statement on it.
 pub(crate) struct Checkout {
     connection: PooledConnection,
-    key_turn: Option<KeyTurn>,
+    statement_permit: Option<Permit>,
 }
 
 /// The result of running a request's statements once.
@@ -53,13 +54,13 @@ impl WorkerPool {
         let superseded = pin!(self.superseded.notified());
         let access = TableAccess::default();
 
-        match self.attempt(None, &access, &LockTurn::default(), deadline, superseded, work).await? {
+        match self.attempt(None, &access, &AttemptMode::default(), deadline, superseded, work).await? {
             Attempt::Done(value) => Ok(value),
             Attempt::Blocked(_) => Err(self.lock_wait_error()),
         }
     }
 
-    /// Waits for the API key's turn and for a connection, as the other methods do first. Cancel safe.
+    /// Waits for the API key's share and for a connection, as the other methods do first. Cancel safe.
     ///
     /// # Errors
     ///
@@ -68,7 +69,7 @@ impl WorkerPool {
         let superseded = pin!(self.superseded.notified());
 
         // The box keeps the futures that pass the checkout on small.
-        self.checkout_for(&LockTurn::default(), deadline, superseded).await.map(Box::new)
+        self.checkout_for(&AttemptMode::default(), deadline, superseded).await.map(Box::new)
     }
 
     /// Like [`Self::run`], but uses `checkout`. Fails at once if a table in `access` is known to be locked.
@@ -81,7 +82,7 @@ impl WorkerPool {
     ) -> Result<T, ShardError> {
         let superseded = pin!(self.superseded.notified());
 
-        match self.attempt(Some(checkout), &access, &LockTurn::default(), deadline, superseded, work).await? {
+        match self.attempt(Some(checkout), &access, &AttemptMode::default(), deadline, superseded, work).await? {
             Attempt::Done(value) => Ok(value),
             Attempt::Blocked(_) => Err(self.lock_wait_error()),
         }
@@ -109,52 +110,50 @@ impl WorkerPool {
     ) -> Result<T, ShardError> {
         // A `Notified` receives `notify_waiters` calls even before its first poll.
         let mut superseded = pin!(self.superseded.notified());
-        let mut turn = LockTurn::default();
+        let mut mode = AttemptMode::default();
         let mut poll_delays = None;
-        let mut row_wait_slot = None;
+        let mut row_wait_permit = None;
 
         // Give up early enough that PostgreSQL's error arrives, which keeps the connection usable.
         let until = deadline - time_reserve(deadline);
 
         loop {
-            let sql = turn.locked_table().map(|table| probe_sql(table, access.is_write, deadline));
+            let sql = mode.locked_table().map(|table| probe_sql(table, access.is_write, deadline));
             let queue = if let Some(sql) = sql {
-                let probe = self.probe(&access, mem::take(&mut turn), sql, deadline, superseded.as_mut());
+                let probe = self.probe(&access, mem::take(&mut mode), sql, deadline, superseded.as_mut());
                 match Box::pin(probe).await? {
                     Attempt::Done(()) => continue,
                     Attempt::Blocked(queue) => queue,
                 }
             } else {
                 let attempt =
-                    self.attempt(checkout.take(), &access, &turn, deadline, superseded.as_mut(), work.clone());
+                    self.attempt(checkout.take(), &access, &mode, deadline, superseded.as_mut(), work.clone());
                 match attempt.await? {
                     Attempt::Done(value) => return Ok(value),
                     Attempt::Blocked(queue) => queue,
                 }
             };
 
-            drop(turn);
+            drop(mode);
             if Instant::now() >= until {
                 return Err(self.lock_wait_error());
             }
 
-            let is_full = match &queue {
-                Some(queue) => TableQueue::strong_count(queue) > self.max_waiters,
-                None => {
-                    row_wait_slot = row_wait_slot.or_else(|| self.lock_waits.row_wait_slot());
-                    row_wait_slot.is_none()
+            match &queue {
+                Some(queue) if self.locked_tables.is_overfull(queue) => return Err(self.overloaded_error()),
+                None if row_wait_permit.is_none() => {
+                    row_wait_permit = Some(Box::pin(self.acquire(WorkClass::RowWait, until)).await?);
                 }
-            };
-            if is_full {
-                return Err(ShardError::Overloaded { worker: self.worker().to_owned() });
+                Some(_) | None => {}
             }
 
-            let poll_delay = poll_delays.get_or_insert_with(LockWaits::poll_delays).next_delay();
-            let next_turn = Box::pin(timeout_at(until, self.lock_waits.take_turn(queue, poll_delay, until)));
-            turn = tokio::select! {
+            let poll_delay = poll_delays.get_or_insert_with(lock_wait::poll_delays).next_delay();
+            let retry =
+                Box::pin(timeout_at(until, AttemptMode::wait_for_retry(&self.scheduler, queue, poll_delay, until)));
+            mode = tokio::select! {
                 biased;
                 () = &mut superseded => return Err(self.primary_replaced_error()),
-                turn = next_turn => turn.map_err(|_| self.lock_wait_error())?,
+                mode = retry => mode.map_err(|_| self.lock_wait_error())?,
             };
         }
     }
@@ -164,30 +163,34 @@ impl WorkerPool {
     async fn probe(
         &self,
         access: &TableAccess,
-        turn: LockTurn<'_>,
+        mode: AttemptMode,
         sql: String,
         deadline: Instant,
         superseded: Pin<&mut Notified<'_>>,
     ) -> Result<Attempt<()>, ShardError> {
         let probe = async move |session: &WorkerSession| session.batch_execute(&session.opening_sql(&sql)).await;
-        let result = self.attempt(None, access, &turn, deadline, superseded, probe).await;
+        let result = self.attempt(None, access, &mode, deadline, superseded, probe).await;
 
         // A move's cutover ends its lock by renaming the table.
         if matches!(result, Ok(Attempt::Done(())) | Err(ShardError::Stale { .. })) {
-            self.lock_waits.release_queue(access, turn);
+            self.locked_tables.release_queue(access, mode);
         }
         result
     }
 
     async fn checkout_for(
         &self,
-        turn: &LockTurn<'_>,
+        mode: &AttemptMode,
         deadline: Instant,
         superseded: Pin<&mut Notified<'_>>,
     ) -> Result<Checkout, ShardError> {
         let checkout = async {
-            let key_turn = if turn.needs_key_turn() { self.turn(TurnKind::Statement, deadline).await? } else { None };
-            self.connection(deadline).await.map(|connection| Checkout { connection, key_turn })
+            let mut statement_permit = None;
+            if mode.needs_statement_permit() {
+                statement_permit = Some(self.acquire(WorkClass::Statement, deadline).await?);
+            }
+
+            self.connection(deadline).await.map(|connection| Checkout { connection, statement_permit })
         };
 
         tokio::select! {
@@ -202,26 +205,26 @@ impl WorkerPool {
         &self,
         checkout: Option<Box<Checkout>>,
         access: &TableAccess,
-        turn: &LockTurn<'_>,
+        mode: &AttemptMode,
         deadline: Instant,
         mut superseded: Pin<&mut Notified<'_>>,
         work: impl AsyncFnOnce(&WorkerSession) -> Result<T, Error>,
     ) -> Result<Attempt<T>, ShardError> {
-        let Checkout { key_turn: _key_turn, mut connection } = match checkout {
+        let Checkout { statement_permit: _statement_permit, mut connection } = match checkout {
             Some(checkout) => *checkout,
-            None => self.checkout_for(turn, deadline, superseded.as_mut()).await?,
+            None => self.checkout_for(mode, deadline, superseded.as_mut()).await?,
         };
 
         // This follows the checkout, because a lock may be discovered during the wait for it.
-        if turn.lock_timeout_ms.is_none()
-            && let Some(queue) = self.lock_waits.find_queue(access)
+        if mode.lock_timeout_ms.is_none()
+            && let Some(queue) = self.locked_tables.find_queue(access)
         {
             return Ok(Attempt::Blocked(Some(queue)));
         }
 
         let session = connection.start();
         let statements = async {
-            if let Some(timeout_ms) = turn.lock_timeout_ms {
+            if let Some(timeout_ms) = mode.lock_timeout_ms {
                 session.override_lock_timeout(timeout_ms).await?;
             }
             let error = match work(session).await {
@@ -234,7 +237,7 @@ impl WorkerPool {
             }
 
             session.roll_back().await?;
-            Box::pin(self.lock_waits.diagnose(session, access)).await.map(Attempt::Blocked)
+            Box::pin(self.locked_tables.diagnose(session, access)).await.map(Attempt::Blocked)
         };
 
         // Only `statements` sets the error, and is polled just before, so this future needs no waker.

@@ -1,24 +1,26 @@
 //! Keeps requests that wait for a lock from occupying a worker's pool.
 //!
 //! A request first runs with a short `lock_timeout`. If that expires, its transaction is rolled back
-//! and it waits for a *turn* to run again:
+//! and it waits for its next attempt:
 //!
 //! - If a table or one of its indexes is locked, the request joins that table's queue, and so does
 //!   every later request for the table. Only the first request in a queue uses a connection, on
 //!   which it probes for the lock. Once the probe passes, all run normally. Reads and writes have
 //!   separate queues, because some locks block only writes.
-//! - A request needs a permit to wait in PostgreSQL, also for a row lock. A third of the connections
-//!   have one. Without a permit, the request only tests from time to time whether the lock is gone.
+//! - A request needs a permit of the worker's scheduler to wait in PostgreSQL, also for a row lock.
+//!   Without a permit, the request only tests from time to time whether the lock is gone.
 
 use super::pipeline::statement_timeout_sql;
 use super::session::WorkerSession;
+use crate::fairness::{Permit, Scheduler};
 use atoll_common::backoff::Backoff;
+use atoll_core::fairness::WorkClass;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{OwnedMutexGuard, Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
 use tokio_postgres::Error;
 use tokio_postgres::types::Type;
 
@@ -48,36 +50,64 @@ pub(super) type TableQueue = Arc<QueueState>;
 /// The queues for one kind of access, by table. A queue ends with its last request.
 type QueueMap = HashMap<String, Weak<QueueState>>;
 
-/// The lock waits of one pool.
+/// The queues of one worker's locked tables. Each chooses the one request that probes its lock.
 #[derive(Debug)]
-pub(super) struct LockWaits {
+pub(super) struct LockedTables {
     read_queues: Mutex<QueueMap>,
     write_queues: Mutex<QueueMap>,
-    permits: Semaphore,
-    /// Bounds the requests that wait for locks other than a table's.
-    row_wait_slots: Semaphore,
+    /// The maximum length of one queue.
+    max_waiters: usize,
 }
 
-/// The right to run one attempt. The default is that of a request that is not known to be blocked.
+/// The way that one attempt waits for locks. The default is that of a request that is not known to
+/// be blocked.
 #[derive(Debug, Default)]
-pub(super) struct LockTurn<'a> {
+pub(super) struct AttemptMode {
     /// `None` selects the short default.
     pub(super) lock_timeout_ms: Option<u64>,
     queue_head: Option<OwnedMutexGuard<Option<String>>>,
-    permit: Option<SemaphorePermit<'a>>,
+    permit: Option<Permit>,
 }
 
-impl LockTurn<'_> {
+impl AttemptMode {
+    /// Waits until a blocked request is first in `queue`, and then up to `poll_delay` for a permit.
+    /// With a permit, the attempt may wait for locks until `until`. Cancel safe.
+    pub(super) async fn wait_for_retry(
+        scheduler: &Scheduler,
+        queue: Option<TableQueue>,
+        poll_delay: Duration,
+        until: Instant,
+    ) -> Self {
+        let queue_head = match queue {
+            Some(queue) => Some(queue.lock_owned().await),
+            None => None,
+        };
+        if queue_head.as_deref() == Some(&None) {
+            return Self::default();
+        }
+
+        let permit = scheduler.acquire(WorkClass::LockWait, Instant::now() + poll_delay).await.ok();
+        let wait = if permit.is_some() { until.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
+
+        // A `lock_timeout` of 0 would disable the timeout.
+        Self { lock_timeout_ms: Some(wait.as_millis() as u64 + 1), queue_head, permit }
+    }
+
     /// Returns the table to probe, if the request is first in that table's queue.
     pub(super) fn locked_table(&self) -> Option<&str> {
         self.queue_head.as_ref()?.as_deref()
     }
 
     /// Returns false if the attempt waits for a lock, or other requests wait for the attempt. It
-    /// must then neither hold one of its API key's turns nor wait behind the key's backlog.
-    pub(super) fn needs_key_turn(&self) -> bool {
+    /// must then neither use its API key's share nor wait behind the key's backlog.
+    pub(super) fn needs_statement_permit(&self) -> bool {
         self.queue_head.is_none() && self.permit.is_none()
     }
+}
+
+/// Returns the delays for one request's calls of [`AttemptMode::wait_for_retry`].
+pub(super) fn poll_delays() -> Backoff {
+    Backoff::new(MIN_POLL_DELAY, MAX_POLL_DELAY)
 }
 
 /// Returns a transaction that waits for the locks that a read or write of `table` needs. Planning
@@ -88,21 +118,14 @@ pub(super) fn probe_sql(table: &str, is_write: bool, deadline: Instant) -> Strin
     format!("begin; {timeout}; lock table {table} in {mode} mode; select from {table} limit 0; commit")
 }
 
-impl LockWaits {
-    pub(super) fn new(pool_size: usize, max_waiters: usize) -> Self {
-        let permits = Semaphore::new(pool_size.div_ceil(3));
-        let row_wait_slots = Semaphore::new(max_waiters.min(Semaphore::MAX_PERMITS));
-        Self { read_queues: Mutex::default(), write_queues: Mutex::default(), permits, row_wait_slots }
+impl LockedTables {
+    pub(super) fn new(max_waiters: usize) -> Self {
+        Self { read_queues: Mutex::default(), write_queues: Mutex::default(), max_waiters }
     }
 
-    /// Admits a request that is blocked without a table's queue. Returns `None` if too many are.
-    pub(super) fn row_wait_slot(&self) -> Option<SemaphorePermit<'_>> {
-        self.row_wait_slots.try_acquire().ok()
-    }
-
-    /// Returns the delays for one request's calls of [`Self::take_turn`].
-    pub(super) fn poll_delays() -> Backoff {
-        Backoff::new(MIN_POLL_DELAY, MAX_POLL_DELAY)
+    /// Returns true if a request that has just joined `queue` is one too many.
+    pub(super) fn is_overfull(&self, queue: &TableQueue) -> bool {
+        Arc::strong_count(queue) > self.max_waiters
     }
 
     /// Returns the number of requests behind the first of each queue.
@@ -146,32 +169,9 @@ impl LockWaits {
         queue
     }
 
-    /// Waits until a blocked request is first in `queue`, and then up to `poll_delay` for a permit.
-    /// With a permit, the attempt may wait for locks until `until`. Cancel safe.
-    pub(super) async fn take_turn(
-        &self,
-        queue: Option<TableQueue>,
-        poll_delay: Duration,
-        until: Instant,
-    ) -> LockTurn<'_> {
-        let queue_head = match queue {
-            Some(queue) => Some(queue.lock_owned().await),
-            None => None,
-        };
-        if queue_head.as_deref() == Some(&None) {
-            return LockTurn::default();
-        }
-
-        let permit = timeout(poll_delay, self.permits.acquire()).await.ok().and_then(Result::ok);
-        let wait = if permit.is_some() { until.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
-
-        // A `lock_timeout` of 0 would disable the timeout.
-        LockTurn { lock_timeout_ms: Some(wait.as_millis() as u64 + 1), queue_head, permit }
-    }
-
-    /// Ends a turn whose probe was not blocked, and releases the other requests in its queue.
-    pub(super) fn release_queue(&self, access: &TableAccess, turn: LockTurn<'_>) {
-        let Some(mut head) = turn.queue_head else { return };
+    /// Ends an attempt whose probe was not blocked, and releases the other requests in its queue.
+    pub(super) fn release_queue(&self, access: &TableAccess, mode: AttemptMode) {
+        let Some(mut head) = mode.queue_head else { return };
         *head = None;
 
         let released = Arc::downgrade(OwnedMutexGuard::mutex(&head));
@@ -187,8 +187,14 @@ impl LockWaits {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use atoll_core::fairness::WorkerSize;
+    use tokio::time::timeout;
 
     const WAIT: Duration = Duration::from_secs(5);
+
+    fn scheduler(connections: usize) -> Scheduler {
+        Scheduler::new(&WorkerSize { connections, cpus: 1, max_waiters: 1 }.limits())
+    }
 
     fn access(table: &str, is_write: bool) -> TableAccess {
         TableAccess { tables: vec![table.to_owned()], is_write }
@@ -196,28 +202,33 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn queue_admits_one_request_until_the_lock_is_gone() {
-        let waits = LockWaits::new(9, 1);
+        let scheduler = scheduler(9);
+        let retry = |queue| AttemptMode::wait_for_retry(&scheduler, queue, MIN_POLL_DELAY, Instant::now() + WAIT);
+        let tables = LockedTables::new(1);
         let write = access("a", true);
-        let queue = waits.join_queue(&write, "a".to_owned());
-        assert!(waits.find_queue(&access("a", false)).is_none() && waits.find_queue(&access("b", true)).is_none());
-        let first = waits.take_turn(waits.find_queue(&write), MIN_POLL_DELAY, Instant::now() + WAIT).await;
+        let queue = tables.join_queue(&write, "a".to_owned());
+        assert!(tables.find_queue(&access("a", false)).is_none() && tables.find_queue(&access("b", true)).is_none());
+        let first = retry(tables.find_queue(&write)).await;
         assert_eq!((first.lock_timeout_ms, first.locked_table()), (Some(5_001), Some("a")));
-        assert!(!first.needs_key_turn());
-        let mut second = Box::pin(waits.take_turn(Some(queue), MIN_POLL_DELAY, Instant::now() + WAIT));
+        assert!(!first.needs_statement_permit());
+        let mut second = Box::pin(retry(Some(queue)));
         assert!(timeout(WAIT, &mut second).await.is_err());
-        waits.release_queue(&write, first);
-        assert!(waits.find_queue(&write).is_none());
+        tables.release_queue(&write, first);
+        assert!(tables.find_queue(&write).is_none());
         let second = second.await;
-        assert_eq!((second.lock_timeout_ms, second.locked_table(), second.needs_key_turn()), (None, None, true));
+        assert_eq!(
+            (second.lock_timeout_ms, second.locked_table(), second.needs_statement_permit()),
+            (None, None, true)
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn request_without_a_permit_does_not_wait_in_postgres() {
-        let waits = LockWaits::new(3, 1);
+        let scheduler = scheduler(3);
         let until = Instant::now() + WAIT;
-        let first = waits.take_turn(None, MIN_POLL_DELAY, until).await;
-        let second = waits.take_turn(None, MIN_POLL_DELAY, until).await;
+        let first = AttemptMode::wait_for_retry(&scheduler, None, MIN_POLL_DELAY, until).await;
+        let second = AttemptMode::wait_for_retry(&scheduler, None, MIN_POLL_DELAY, until).await;
         assert_eq!(second.lock_timeout_ms, Some(1));
-        assert!(!first.needs_key_turn() && second.needs_key_turn());
+        assert!(!first.needs_statement_permit() && second.needs_statement_permit());
     }
 }

@@ -1,10 +1,9 @@
-//! Connection pools with pipelining, prepared statements and admission control.
+//! Connection pools with pipelining, prepared statements and lock waits.
 //!
 //! [`WorkerPools`] holds one [`WorkerPool`] per worker. [`WorkerPool::run`] checks out a
 //! connection, runs statements on its [`WorkerSession`] until a deadline, and classifies failures
 //! as [`ShardError`].
 
-mod admission;
 pub(crate) mod connection;
 pub(crate) mod error;
 mod execute;

@@ -83,14 +83,14 @@ impl WorkerPools {
         let mut history = pool.probe_history();
 
         let age = history.started_at.map_or(Duration::MAX, |at| at.elapsed());
-        let has_responded = pool.response_count() != history.response_count;
+        let has_responded = pool.scheduler.response_count() != history.response_count;
         if has_responded || age >= PROBE_FAILURE_TTL {
             history.consecutive_failures = 0;
         }
 
         if age >= PROBE_INTERVAL {
             history.started_at = Some(Instant::now());
-            history.response_count = pool.response_count();
+            history.response_count = pool.scheduler.response_count();
             if !has_responded {
                 tokio::spawn(Arc::clone(&pool).record_probe());
             }

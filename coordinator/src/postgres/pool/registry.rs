@@ -115,7 +115,7 @@ impl WorkerPools {
     /// Returns true if any pool has queued requests, in which case background work should be
     /// skipped.
     pub fn has_waiters(&self) -> bool {
-        self.any(WorkerPool::has_waiters)
+        self.any(|pool| pool.scheduler.has_waiters())
     }
 
     pub(crate) fn any(&self, predicate: impl Fn(&WorkerPool) -> bool) -> bool {
@@ -125,7 +125,7 @@ impl WorkerPools {
     /// Returns true if at least one worker could run one more statement within `timeout`.
     pub fn has_capacity(&self, timeout: Duration) -> bool {
         let pools = self.pools.read();
-        pools.is_empty() || pools.values().any(|pool| pool.has_capacity_for_one(timeout))
+        pools.is_empty() || pools.values().any(|pool| pool.scheduler.has_capacity_for_one(timeout))
     }
 
     /// Returns the connection counts of every pool, for metrics.

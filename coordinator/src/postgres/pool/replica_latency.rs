@@ -38,7 +38,8 @@ impl LatencyTracker {
 impl WorkerPool {
     /// Returns the estimated cost of one more read, for comparison with the group's other replicas.
     pub fn read_cost(&self) -> u64 {
-        self.latency.estimator().cost(self.in_flight(), self.latency.now_us())
+        let in_flight = self.scheduler.in_flight();
+        self.latency.estimator().cost(in_flight, self.latency.now_us())
     }
 
     /// Returns the 95th percentile of recent latencies, after which a read should be hedged, that

@@ -1,33 +1,27 @@
 //! The connection pool of one worker. Both the connections and the wait queue are bounded, so a
 //! hung server blocks only its own callers.
 
-use super::admission::AdmissionController;
 use super::connection::PooledConnection;
 use super::idle::IdleEviction;
-use super::lock_wait::LockWaits;
+use super::lock_wait::LockedTables;
 use super::manager::SessionManager;
 use super::reachability::ProbeHistory;
 use super::replica_latency::LatencyTracker;
-use crate::fairness::{FairPermit, FairSemaphore, KeyTurn, TurnError, TurnKind, WorkerShares};
+use crate::fairness::{AcquireError, Permit, Scheduler};
 use crate::postgres::pool::ShardError;
 use atoll_common::PostgresTls;
+use atoll_core::fairness::{WorkClass, WorkerSize, response_reserve};
 use atoll_core::routing::WorkerRoute;
 use atoll_proto::WorkerId;
 use atoll_proto::internal::agent::PostgresAddress;
 use deadpool::managed::{Pool, PoolError, QueueMode};
 use parking_lot::Mutex;
 use secrecy::SecretString;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A queued request must have `1 / TIME_RESERVE_DIVISOR` of its time left when it gets a permit.
-const TIME_RESERVE_DIVISOR: u32 = 10;
-/// The upper bound on that reserve of time, for requests with long deadlines.
-const MAX_TIME_RESERVE: Duration = Duration::from_millis(200);
 /// A connection is closed if sent data stays unacknowledged for this long.
 pub const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -64,17 +58,9 @@ pub struct PoolGauge {
 pub struct WorkerPool {
     route: WorkerRoute,
     pool: Pool<SessionManager>,
-    /// One permit per connection. This separates waiting for a free connection from connecting.
-    connection_permits: Arc<Semaphore>,
-    /// The API keys' turns at this worker, and the permits for exports.
-    shares: WorkerShares,
-    /// Permits for large exact scans that run because a vector index is unavailable.
-    fallback_permits: FairSemaphore,
-    pub(super) lock_waits: LockWaits,
-    waiting: AtomicUsize,
-    pub(super) max_waiters: usize,
-    size: usize,
-    admission: Arc<AdmissionController>,
+    /// Has one permit per connection, which separates waiting for a free connection from connecting.
+    pub(super) scheduler: Scheduler,
+    pub(super) locked_tables: LockedTables,
     /// Notifies pending requests that the worker was replaced as primary or has a new address.
     pub(crate) superseded: Notify,
     pub(crate) latency: LatencyTracker,
@@ -88,6 +74,8 @@ impl WorkerPool {
             size => size,
         };
         let size = size.min(route.max_connections as usize).max(2);
+        let worker_size =
+            WorkerSize { connections: size, cpus: route.cores as usize, max_waiters: settings.max_waiters };
 
         let pool = Pool::builder(SessionManager::new(route, settings))
             .max_size(size)
@@ -100,14 +88,8 @@ impl WorkerPool {
         Self {
             route: route.clone(),
             pool,
-            connection_permits: Arc::new(Semaphore::new(size)),
-            shares: WorkerShares::new(size, settings.max_waiters),
-            fallback_permits: FairSemaphore::new((route.cores as usize / 2).clamp(1, size / 2)),
-            lock_waits: LockWaits::new(size, settings.max_waiters),
-            waiting: AtomicUsize::new(0),
-            max_waiters: settings.max_waiters,
-            size,
-            admission: Arc::new(AdmissionController::new()),
+            scheduler: Scheduler::new(&worker_size.limits()),
+            locked_tables: LockedTables::new(settings.max_waiters),
             superseded: Notify::new(),
             latency: LatencyTracker::new(),
             probes: Mutex::default(),
@@ -150,34 +132,12 @@ impl WorkerPool {
         self.pool.retain(|_, metrics| !eviction.should_close(metrics.last_used(), metrics.age()));
     }
 
-    /// Returns the number of requests that hold or are waiting for a connection.
-    pub(super) fn in_flight(&self) -> usize {
-        self.size.saturating_sub(self.connection_permits.available_permits()) + self.waiting.load(Ordering::Relaxed)
-    }
-
     pub(super) fn address(&self) -> &PostgresAddress {
         &self.route.postgres
     }
 
     pub(super) fn has_connected(&self) -> bool {
-        self.admission.response_count() > 0 || self.pool.status().available > 0
-    }
-
-    /// Returns true if requests wait for a connection, or in the current API key's queue.
-    pub(super) fn has_waiters(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0 || self.shares.own_backlog().is_some()
-    }
-
-    /// Returns true if one more statement could finish within `timeout`.
-    pub(super) fn has_capacity_for_one(&self, timeout: Duration) -> bool {
-        // Admission control periodically admits one search as a probe, to refresh its estimate.
-        // `has_capacity` would use up a due probe, although this request may not be a search.
-        !self.has_waiters() || self.admission.is_probe_due() || self.has_capacity(1, Instant::now() + timeout)
-    }
-
-    /// Returns the number of requests to which the server has responded.
-    pub(super) fn response_count(&self) -> u64 {
-        self.admission.response_count()
+        self.scheduler.response_count() > 0 || self.pool.status().available > 0
     }
 
     pub(super) fn gauge(&self) -> PoolGauge {
@@ -189,7 +149,7 @@ impl WorkerPool {
             active: status.size.saturating_sub(idle),
             idle,
             max: status.max_size,
-            waiting: self.waiting.load(Ordering::Relaxed) + self.shares.total_waiting() + self.lock_waits.waiting(),
+            waiting: self.scheduler.waiting() + self.locked_tables.waiting(),
         }
     }
 
@@ -200,7 +160,7 @@ impl WorkerPool {
     /// Returns `Overloaded` if the queue is full or too slow for `deadline`. Returns `Unreachable`
     /// if the server cannot be connected to in time, or has no free connection.
     pub async fn connection(&self, deadline: Instant) -> Result<PooledConnection, ShardError> {
-        let permit = self.acquire_permit(deadline).await?;
+        let permit = self.acquire(WorkClass::Connection, deadline).await?;
 
         // With a permit, any further delay is caused by the server.
         let (checkout, permit) = if self.pool.status().available > 0 {
@@ -221,7 +181,7 @@ impl WorkerPool {
 
         match checkout {
             Ok(Ok(object)) => {
-                Ok(PooledConnection::new(object, self.route.name.clone(), self.admission.clone(), permit))
+                Ok(PooledConnection::new(object, self.route.name.clone(), self.scheduler.clone(), permit))
             }
             Ok(Err(PoolError::Backend(error))) => Err(self.unreachable_error(error)),
             Ok(Err(error)) => Err(self.unreachable_error(error)),
@@ -229,89 +189,60 @@ impl WorkerPool {
         }
     }
 
-    /// Waits for a connection permit.
-    ///
-    /// A request that gets its permit just before the deadline is rejected, if the server responded
-    /// to other requests during the wait. Its statement would be cancelled, which leaves a write's
-    /// outcome unknown and closes a connection that the queued requests need.
-    async fn acquire_permit(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, ShardError> {
-        if let Ok(permit) = self.connection_permits.clone().try_acquire_owned() {
-            self.admission.record_idle();
-            return Ok(permit);
-        }
-
-        let _slot = self.enqueue()?;
-        let responses_before = self.admission.response_count();
-        let reserve = time_reserve(deadline);
-        let permit = timeout_at(deadline, self.connection_permits.clone().acquire_owned()).await;
-
-        let is_late = permit.is_err() || Instant::now() + reserve > deadline;
-        if is_late && self.admission.response_count() != responses_before {
-            return Err(ShardError::Overloaded { worker: self.route.name.clone() });
-        }
-
-        match permit {
-            Ok(permit) => Ok(permit.expect("the semaphore is never closed")),
-            // No request got a response during the wait, so the server is hung or unreachable.
-            Err(elapsed) => Err(self.unreachable_error(elapsed)),
-        }
+    /// Waits for a permit of `class`. Cancel safe.
+    pub(super) async fn acquire(&self, class: WorkClass, deadline: Instant) -> Result<Permit, ShardError> {
+        self.scheduler.acquire(class, deadline).await.map_err(|error| match error {
+            AcquireError::Overloaded => self.overloaded_error(),
+            // Callers recognize a timeout by the type of its source.
+            AcquireError::Unresponsive(elapsed) => self.unreachable_error(elapsed),
+        })
     }
 
     /// Returns true if admission control accepts `statements` more statements with this deadline.
     pub fn has_capacity(&self, statements: usize, deadline: Instant) -> bool {
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let waiting = self.waiting.load(Ordering::Relaxed);
-        self.admission.has_capacity(statements, waiting, self.size, remaining, self.shares.own_backlog())
+        self.scheduler.has_capacity(statements, deadline)
     }
 
     /// Returns true if the server responds but requests have been queuing for a sustained period,
     /// either for a connection or in the current API key's queue.
     pub fn is_overloaded(&self) -> bool {
-        self.admission.is_overloaded(self.waiting.load(Ordering::Relaxed), self.shares.own_backlog())
+        self.scheduler.is_overloaded()
     }
 
     /// Returns true if the server has not responded to any request recently.
     pub fn is_unresponsive(&self) -> bool {
-        self.admission.is_unresponsive()
+        self.scheduler.is_unresponsive()
     }
 
     /// Records how long a successful search held its connection, for admission control.
     pub fn record_search(&self, service_time: Duration) {
-        self.admission.record_service_time(service_time);
+        self.scheduler.record_search(service_time);
     }
 
-    /// Waits for a permit to run an export. Exports may use a third of the connections, so that a
-    /// few slow clients cannot occupy the pool. A backup may use one more.
+    /// Waits for a permit to run an export or a backup. The permits keep a few slow clients from
+    /// occupying the pool.
     ///
     /// # Errors
     ///
     /// Returns `Overloaded` at the deadline.
-    pub async fn export_permit(&self, deadline: Instant) -> Result<FairPermit, ShardError> {
-        let permit = timeout_at(deadline, self.shares.export_permit()).await;
-        permit.map_err(|_| ShardError::Overloaded { worker: self.route.name.clone() })
+    pub async fn export_permit(&self, deadline: Instant) -> Result<Permit, ShardError> {
+        self.scheduler.acquire_export(deadline).await.ok_or_else(|| self.overloaded_error())
     }
 
-    /// Waits for the API key's turn at this worker.
+    /// Waits for a permit to search the index of the worker's agent.
     ///
     /// # Errors
     ///
-    /// Returns `Overloaded` if the key's queue is full or too slow. A slow queue is no error if the
-    /// worker is hung, which the caller then detects itself.
-    pub async fn turn(&self, kind: TurnKind, deadline: Instant) -> Result<Option<KeyTurn>, ShardError> {
-        match self.shares.turn(kind, deadline).await {
-            Ok(turn) => Ok(turn),
-            Err(TurnError::TimedOut) if self.is_unresponsive() => Ok(None),
-            Err(TurnError::TimedOut | TurnError::QueueFull) => {
-                Err(ShardError::Overloaded { worker: self.route.name.clone() })
-            }
-        }
+    /// Returns `Overloaded` if the API key's queue is full or too slow. A slow queue is no error if
+    /// the worker is hung, which the caller then detects itself.
+    pub async fn agent_permit(&self, deadline: Instant) -> Result<Permit, ShardError> {
+        self.acquire(WorkClass::AgentCall, deadline).await
     }
 
-    /// Waits for a permit to run a large exact scan in place of a vector index. Such scans may use
-    /// at most half of the worker's CPUs and half of the pool, so that they cannot starve other
-    /// requests. At least one may run. Returns `None` at the deadline.
-    pub async fn fallback_permit(&self, deadline: Instant) -> Option<FairPermit> {
-        timeout_at(deadline, self.fallback_permits.acquire()).await.ok()
+    /// Waits for a permit to run a large exact scan in place of a vector index. The permits keep such
+    /// scans from starving other requests. Returns `None` at the deadline.
+    pub async fn fallback_permit(&self, deadline: Instant) -> Option<Permit> {
+        self.scheduler.acquire(WorkClass::FallbackScan, deadline).await.ok()
     }
 
     /// Completes when the worker is replaced as primary or its address changes.
@@ -326,7 +257,7 @@ impl WorkerPool {
     /// Classifies a statement's error and updates the pool's state accordingly.
     pub(crate) fn handle_error(&self, error: tokio_postgres::Error) -> ShardError {
         if error.code().is_some() {
-            self.admission.record_response();
+            self.scheduler.record_response();
         }
 
         let error = ShardError::from_postgres(self.worker(), error);
@@ -341,12 +272,8 @@ impl WorkerPool {
         ShardError::Unreachable { worker: self.route.name.clone(), source: Box::new(source) }
     }
 
-    fn enqueue(&self) -> Result<QueueSlot<'_>, ShardError> {
-        let slot = QueueSlot(&self.waiting);
-        if self.waiting.fetch_add(1, Ordering::Relaxed) >= self.max_waiters {
-            return Err(ShardError::Overloaded { worker: self.route.name.clone() });
-        }
-        Ok(slot)
+    pub(super) fn overloaded_error(&self) -> ShardError {
+        ShardError::Overloaded { worker: self.route.name.clone() }
     }
 }
 
@@ -372,51 +299,36 @@ pub async fn unless_superseded<T>(
 
 /// Returns the time before `deadline` at which a waiting request gives up.
 pub(crate) fn time_reserve(deadline: Instant) -> Duration {
-    (deadline.saturating_duration_since(Instant::now()) / TIME_RESERVE_DIVISOR).min(MAX_TIME_RESERVE)
-}
-
-/// A slot in a pool's wait queue, released on drop.
-struct QueueSlot<'a>(&'a AtomicUsize);
-
-impl Drop for QueueSlot<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
+    response_reserve(deadline.saturating_duration_since(Instant::now()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::postgres::pool::registry::tests::{route_to, settings};
+    use tokio::time::error::Elapsed;
 
-    /// Requests a permit with a timeout of `timeout_ms` from a pool whose permits are all held for
-    /// `release_after_ms`.
-    async fn wait_for_permit(timeout_ms: u64, release_after_ms: u64, worker_responds: bool) -> Result<(), ShardError> {
+    /// Requests a connection from a pool whose permits are all held.
+    async fn wait_for_connection(worker_responds: bool) -> Option<ShardError> {
         let pool = WorkerPool::new(&route_to(1, 1), &settings());
-        let all_permits = pool.connection_permits.clone().try_acquire_many_owned(2).expect("all permits are free");
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let _first = pool.acquire(WorkClass::Connection, deadline).await;
+        let _second = pool.acquire(WorkClass::Connection, deadline).await;
+
         let others = async {
             if worker_responds {
-                pool.admission.record_response();
+                pool.scheduler.record_response();
             }
-            tokio::time::sleep(Duration::from_millis(release_after_ms)).await;
-            drop(all_permits);
         };
-        let (permit, ()) =
-            tokio::join!(biased; pool.acquire_permit(Instant::now() + Duration::from_millis(timeout_ms)), others);
-        permit.map(drop)
+        let (connection, ()) = tokio::join!(biased; pool.connection(deadline), others);
+        connection.err()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn permit_granted_near_the_deadline_is_rejected() {
-        assert!(matches!(wait_for_permit(1_000, 890, true).await, Ok(())));
-        assert!(matches!(wait_for_permit(1_000, 910, true).await, Err(ShardError::Overloaded { .. })));
-        assert!(matches!(wait_for_permit(1_000, 1_010, true).await, Err(ShardError::Overloaded { .. })));
-        assert!(matches!(wait_for_permit(15_000, 14_790, true).await, Ok(())), "the time reserve is capped");
-    }
+    async fn slow_queue_is_overload_only_if_the_worker_responds() {
+        assert!(matches!(wait_for_connection(true).await, Some(ShardError::Overloaded { .. })));
 
-    #[tokio::test(start_paused = true)]
-    async fn unresponsive_worker_is_not_reported_as_overloaded() {
-        assert!(matches!(wait_for_permit(1_000, 910, false).await, Ok(())));
-        assert!(matches!(wait_for_permit(1_000, 1_010, false).await, Err(ShardError::Unreachable { .. })));
+        let error = wait_for_connection(false).await;
+        assert!(matches!(error, Some(ShardError::Unreachable { source, .. }) if source.is::<Elapsed>()));
     }
 }

@@ -7,7 +7,7 @@
 use super::export::{CONTROL_TIMEOUT, begin_snapshot_sql, send_rows, unless_closed};
 use super::read::NOT_EXPIRED;
 use super::row;
-use crate::fairness::FairPermit;
+use crate::fairness::Permit;
 use crate::postgres::pool::connection::PooledConnection;
 use crate::postgres::pool::unless_superseded;
 use crate::postgres::pool::{ShardError, WorkerPool, WorkerSession};
@@ -32,7 +32,7 @@ pub struct BackupSnapshot {
     /// The schemas of those tables that an agent has recreated empty, as of the snapshot.
     pub emptied_schemas: Vec<String>,
     connection: PooledConnection,
-    _permit: FairPermit,
+    _permit: Permit,
 }
 
 impl BackupSnapshot {

@@ -1,7 +1,6 @@
 //! Sends a search's requests to the agent of one replica.
 
 use super::{SearchContext, ShardBatch, ShardSearch};
-use crate::fairness::TurnKind;
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::knn::SearchScope;
 use crate::routing::scope::ShardTarget;
@@ -52,7 +51,7 @@ pub(super) async fn call<'a, T, F: Future<Output = Result<T, CallError>>>(
     let shards = || batches.iter().flat_map(|batch| &batch.shards);
     let shard_ids = || shards().map(|shard| shard.target.route.shard);
     let span = worker_span::for_shards(WorkerService::Agent, operation, target, shard_ids());
-    let _turn = target.pool.turn(TurnKind::AgentCall, context.deadline).await?;
+    let _permit = target.pool.agent_permit(context.deadline).await?;
 
     let remaining = context.deadline.saturating_duration_since(Instant::now());
     let scan_time: Duration = shards().map(ShardSearch::expected_scan_time).sum();

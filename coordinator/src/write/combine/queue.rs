@@ -20,7 +20,7 @@ const MAX_EXAMINED_WRITES: usize = 2 * MAX_COMBINED_ROWS;
 #[derive(Default)]
 pub(super) struct WriteQueues(Mutex<BTreeMap<QueueKey, VecDeque<WaitingWrite>>>);
 
-/// The writes that may share a transaction. Each API key has its own queue, so that no key uses another's turn.
+/// The writes that may share a transaction. Each API key has its own queue, so that no key uses another's share.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct QueueKey {
     worker: WorkerId,
