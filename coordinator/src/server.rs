@@ -223,7 +223,8 @@ async fn serve_until(
         () = &mut stop => return Ok(()),
     };
 
-    node.report_to(&metrics);
+    let commit_seconds = metrics.catalog_commit_seconds.clone();
+    node.observe_commits(move |role, latency| commit_seconds.with_label_values(&[role]).observe(latency.as_secs_f64()));
     let catalog_monitor = CatalogMonitor::start(node.clone());
 
     let freshness = FreshnessTracker::new(write::max_write_lifetime(config.statement_timeout()));

@@ -6,7 +6,6 @@ use super::peer_health::PeerMonitor;
 use super::storage::log_writer::FlushTimer;
 use super::storage::state_machine::AppliedWatch;
 use super::types::{LogId, Raft, RaftMember, RaftMetrics};
-use crate::telemetry::Metrics;
 use atoll_common::http::client::InternalClient;
 use atoll_core::recovery::CatalogStatus;
 use atoll_core::routing::RoutingTable;
@@ -53,8 +52,8 @@ pub(super) struct NodeState {
     pub(super) removed: CancellationToken,
     /// Whether [`CatalogNode::catch_up`] has succeeded since startup.
     pub(super) caught_up: AtomicBool,
-    /// Receives the commit latencies. Empty until [`CatalogNode::report_to`] is called.
-    pub(super) telemetry: OnceLock<Metrics>,
+    /// Receives the commit latencies. Empty until [`CatalogNode::observe_commits`] is called.
+    pub(super) commit_observer: OnceLock<CommitObserver>,
     /// Serializes membership changes on the leader. Two concurrent changes can both report success
     /// and still leave the membership partly changed.
     pub(super) membership_change: tokio::sync::Mutex<()>,
@@ -63,6 +62,8 @@ pub(super) struct NodeState {
     pub(super) tasks: Mutex<JoinSet<()>>,
     pub(super) log_writer: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
+
+type CommitObserver = Box<dyn Fn(&str, Duration) + Send + Sync>;
 
 /// The reason why the coordinator must shut down.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,9 +92,10 @@ impl CatalogNode {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Records the latency of later commits in `metrics`. Only the first call has an effect.
-    pub fn report_to(&self, metrics: &Metrics) {
-        self.shared.telemetry.get_or_init(|| metrics.clone());
+    /// Calls `observer` after each later commit of this node's proposals, with the node's role
+    /// (`leader` or `follower`) and the latency. Only the first observer is kept.
+    pub fn observe_commits(&self, observer: impl Fn(&str, Duration) + Send + Sync + 'static) {
+        self.shared.commit_observer.get_or_init(|| Box::new(observer));
     }
 
     pub fn id(&self) -> CoordinatorId {

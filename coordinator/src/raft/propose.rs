@@ -185,11 +185,10 @@ impl CatalogNode {
     }
 
     fn record_commit_latency(&self, leader: &LeaderLocation, started: Instant) {
-        let Some(metrics) = self.shared().telemetry.get() else { return };
+        let Some(observer) = self.shared().commit_observer.get() else { return };
 
         let role = if *leader == LeaderLocation::Local { "leader" } else { "follower" };
-        let seconds = started.elapsed().as_secs_f64();
-        metrics.catalog_commit_seconds.with_label_values(&[role]).observe(seconds);
+        observer(role, started.elapsed());
     }
 
     async fn propose_once(

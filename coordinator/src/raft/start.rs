@@ -308,7 +308,7 @@ impl CatalogNode {
             leader_contact,
             removed,
             caught_up: AtomicBool::new(false),
-            telemetry: OnceLock::new(),
+            commit_observer: OnceLock::new(),
             membership_change: tokio::sync::Mutex::new(()),
             tasks: Mutex::new(tasks),
             log_writer: Mutex::new(Some(log_writer)),
