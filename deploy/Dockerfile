@@ -23,6 +23,7 @@ COPY coordinator/Cargo.toml /coordinator/
 COPY coordinator/cli/Cargo.toml /coordinator/cli/
 COPY coordinator/core/Cargo.toml /coordinator/core/
 COPY coordinator/core/benches /coordinator/core/benches
+COPY coordinator/raft/Cargo.toml /coordinator/raft/
 COPY worker-agent/Cargo.toml /worker-agent/
 COPY worker-agent/index/Cargo.toml /worker-agent/index/
 COPY worker-agent/index/benches /worker-agent/index/benches
@@ -45,7 +46,7 @@ WORKDIR /src
 # Build the dependencies against stub crates first, so that a source change does not recompile them.
 COPY --from=manifests / .
 RUN for crate in proto common text clients/rust coordinator coordinator/cli coordinator/core \
-        worker-agent worker-agent/index bench tests; do \
+        coordinator/raft worker-agent worker-agent/index bench tests; do \
         mkdir -p "$crate/src" \
             && echo '//! Stub.' > "$crate/src/lib.rs" \
             && printf '//! Stub.\nfn main() {}\n' > "$crate/src/main.rs" || exit 1; \

@@ -6,8 +6,9 @@
 //! (collections, workers and shard placements) with Raft. Any coordinator can serve any data
 //! request, and the Raft leader also drives schema changes, shard moves and failovers.
 //!
-//! This crate does the I/O. The decision logic is in `atoll-core`, and the `atoll` binary is in
-//! `coordinator/cli`. See `docs/explanation/architecture.md` for the design.
+//! This crate does the I/O. The decision logic is in `atoll-core`, the catalog's replication is in
+//! `atoll-raft`, and the `atoll` binary is in `coordinator/cli`. See
+//! `docs/explanation/architecture.md` for the design.
 //!
 //! # Layers
 //!
@@ -20,7 +21,7 @@
 //! 5. [`search`], [`write`](mod@write), [`read`]: the request paths.
 //! 6. [`cache`], [`embedding`]: the search result cache; the client that turns text into vectors.
 //! 7. [`routing`]: validates requests, maps them to shards, and retries across moves and failovers.
-//! 8. [`raft`], [`agents`]: the replicated catalog; the agent client and status cache.
+//! 8. [`agents`]: the agent client and status cache.
 //! 9. [`postgres::sql`]: the SQL statements.
 //! 10. [`postgres::pool`]: connections, pipelining and lock waits.
 //! 11. [`consistency`], [`auth`], [`fairness`], `traces`: tracks writes and LSNs to detect stale
@@ -54,7 +55,6 @@ pub mod embedding;
 pub mod fairness;
 pub mod http;
 pub mod postgres;
-pub mod raft;
 pub mod read;
 pub mod recall;
 pub mod routing;

@@ -5,12 +5,12 @@
 
 mod support;
 
-use atoll_coordinator::raft::{
-    CatalogNode, FirstStart, MembershipError, NodeStopReason, OpenLogError, RaftSettings, RaftStartError, RequestOrigin,
-};
 use atoll_core::catalog::{CatalogCommand, CommandOutcome};
 use atoll_proto::internal::join::JoinRequest;
 use atoll_proto::{CollectionSettings, CoordinatorId};
+use atoll_raft::{
+    CatalogNode, FirstStart, MembershipError, NodeStopReason, OpenLogError, RaftSettings, RaftStartError, RequestOrigin,
+};
 use std::path::Path;
 use std::time::Duration;
 use support::{ReservedPort, TEST_TIMEOUT, TestCoordinator, deadline, eventually, leader_index, settings};

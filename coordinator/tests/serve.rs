@@ -7,11 +7,11 @@ mod support;
 
 use atoll_common::http::client::{CallError, InternalClient};
 use atoll_coordinator::config::Config;
-use atoll_coordinator::raft::HEALTH_PATH;
 use atoll_coordinator::server::{ServeError, ServeOptions};
 use atoll_core::consistency::{GroupPosition, SessionToken};
 use atoll_proto::internal::agent::{MoveCapabilities, REGISTER_PATH, RegistrationResponse};
 use atoll_proto::{CatalogVersion, Generation, GroupId, Lsn};
+use atoll_raft::HEALTH_PATH;
 use serde_json::Value;
 use support::agent::FakeAgent;
 use support::{ReservedPort, TEST_TIMEOUT, deadline, eventually, secret, worker};

@@ -1,10 +1,10 @@
 //! Records the WAL positions that agents report when they register. The catalog compares them, and
 //! detects a server that was restored to an earlier state.
 
-use crate::raft::CatalogNode;
 use atoll_core::catalog::CatalogCommand;
 use atoll_proto::GroupId;
 use atoll_proto::internal::wal_report::WalReport;
+use atoll_raft::CatalogNode;
 use std::time::Duration;
 use tokio::time::Instant;
 

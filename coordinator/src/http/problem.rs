@@ -6,10 +6,10 @@
 //! response never exposes their SQL, PostgreSQL messages or host names.
 
 use super::response_body;
-use crate::raft::{MembershipError, ProposeError};
 use crate::routing::error::RequestError;
 use atoll_core::catalog::CommandRejection;
 use atoll_proto::api::problem::{Problem, ProblemCode};
+use atoll_raft::{MembershipError, ProposeError};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use std::any::Any;

@@ -5,8 +5,8 @@
 pub mod agent;
 
 use atoll_common::ClusterSecret;
-use atoll_coordinator::raft::{CatalogNode, FirstStart, RaftSettings};
 use atoll_proto::internal::agent::WorkerRegistration;
+use atoll_raft::{CatalogNode, FirstStart, RaftSettings};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;

@@ -4,6 +4,7 @@ use crate::assert_no_violations;
 use crate::source::{dependencies, production_sources, word_start_offsets, workspace_root};
 
 const COORDINATOR: &str = "coordinator/src";
+const RAFT: &str = "coordinator/raft/src";
 const CLI: &str = "coordinator/cli/src";
 const AGENT: &str = "worker-agent/src";
 
@@ -74,9 +75,11 @@ fn core_has_no_io_clock_or_randomness() {
 fn libraries_are_used_only_by_their_modules() {
     assert_confined(COORDINATOR, &["axum::", "axum_"], &["http/"]);
     assert_confined(COORDINATOR, &["redis::"], &["cache/shared/connection.rs"]);
-    assert_confined(COORDINATOR, &["openraft::"], &["raft/"]);
+    assert_confined(COORDINATOR, &["openraft::"], &[]);
     assert_confined(COORDINATOR, &["opentelemetry", "tracing_opentelemetry"], &["traces/"]);
     assert_confined(COORDINATOR, POSTGRES_DRIVER, &["postgres/"]);
+    assert_confined(RAFT, &["axum::", "axum_", "redis::", "opentelemetry", "tracing_opentelemetry"], &[]);
+    assert_confined(RAFT, POSTGRES_DRIVER, &[]);
     assert_confined(CLI, &["axum::", "axum_", "redis::", "openraft::"], &[]);
     assert_confined(CLI, POSTGRES_DRIVER, &["commands/data/import/postgres.rs"]);
     assert_confined(AGENT, &["axum"], &["http/"]);
@@ -86,6 +89,7 @@ fn libraries_are_used_only_by_their_modules() {
 #[test]
 fn sql_is_written_only_in_database_modules() {
     assert_confined(COORDINATOR, SQL_STATEMENTS, &["postgres/"]);
+    assert_confined(RAFT, SQL_STATEMENTS, &[]);
     assert_confined(CLI, SQL_STATEMENTS, &["commands/data/import/postgres.rs"]);
     assert_confined(
         AGENT,
@@ -121,6 +125,7 @@ fn only_listed_modules_bypass_the_grant_check() {
         "write/reference/repair.rs",
     ];
     assert_confined(COORDINATOR, &["NamespaceGrant::unrestricted"], &may_grant_everything);
+    assert_confined(RAFT, &["NamespaceGrant::unrestricted"], &[]);
 
     let may_read_routes = [
         "routing/scope.rs",
@@ -135,9 +140,7 @@ fn only_listed_modules_bypass_the_grant_check() {
         // Checks the grant itself, and returns only addresses.
         "http/routes/admin/sql.rs",
     ];
-    assert_confined(
-        COORDINATOR,
-        &["routing.route(", "routing.reference(", "reference_copies(", "routing.shards("],
-        &may_read_routes,
-    );
+    let route_lookups = ["routing.route(", "routing.reference(", "reference_copies(", "routing.shards("];
+    assert_confined(COORDINATOR, &route_lookups, &may_read_routes);
+    assert_confined(RAFT, &route_lookups, &[]);
 }

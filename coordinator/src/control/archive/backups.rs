@@ -5,13 +5,13 @@
 
 use super::store_catalog;
 use crate::agents::AgentClient;
-use crate::raft::CatalogNode;
 use atoll_core::catalog::Catalog;
 use atoll_core::restore::archive_overview;
 use atoll_proto::api::archive::{ArchiveOverview, ArchiveStatus, RestorePointId};
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::archive::{ArchiveCommand, ArchiveResponse, WRITE_BLOCK_TIMEOUT};
 use atoll_proto::{GroupId, Lsn, error_chain};
+use atoll_raft::CatalogNode;
 use futures::future::{join_all, try_join_all};
 use jiff::Timestamp;
 use std::time::Duration;

@@ -3,7 +3,6 @@
 //! agents.
 
 use crate::config::Config;
-use crate::raft::{CatalogNode, ProposeError};
 use atoll_core::catalog::{
     Catalog, CatalogCommand, CommandOutcome, CommandRejection, Coordinator, RestorePlan, RestoredClusterSettings,
 };
@@ -12,6 +11,7 @@ use atoll_core::restore::{
 };
 use atoll_proto::GroupName;
 use atoll_proto::internal::restore::{RestoreInstruction, RestoreReport};
+use atoll_raft::{CatalogNode, ProposeError};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

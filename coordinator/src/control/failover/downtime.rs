@@ -4,11 +4,11 @@
 //! A group's generation is a number that increases with each new primary.
 
 use crate::agents::AgentStatusCache;
-use crate::raft::CatalogNode;
 use crate::telemetry::Metrics;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::internal::replication::GroupPhase;
 use atoll_proto::{Generation, GroupId};
+use atoll_raft::CatalogNode;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval};

@@ -12,7 +12,6 @@ use super::probe::{ProbeResult, probe_server};
 use super::relay::{UPDATE_TIMEOUT, build_update, relays, send_via_relay};
 use super::verification;
 use crate::agents::AgentClient;
-use crate::raft::{CatalogNode, CommittedCommand, ProposeError};
 use atoll_common::http::client::CallError;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Group};
@@ -21,6 +20,7 @@ use atoll_proto::internal::replication::{
     GroupPhase, MemberReport, ReplicaId, ReplicationState, STATE_UPDATE_INTERVAL, StateUpdate,
 };
 use atoll_proto::{CatalogVersion, CoordinatorId, GroupId, WorkerId, error_chain};
+use atoll_raft::{CatalogNode, CommittedCommand, ProposeError};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::JoinSet;

@@ -18,8 +18,8 @@ pub use downtime::DowntimeMonitor;
 pub use relay::{RELAY_PATH, is_any_reachable_via_relay, relay_update};
 
 use crate::agents::AgentClient;
-use crate::raft::{CatalogNode, LeaderTasks};
 use atoll_core::catalog::Catalog;
+use atoll_raft::{CatalogNode, LeaderTasks};
 use std::time::Duration;
 
 /// Runs one task per replicated group while this coordinator is the leader. The members' restore

@@ -8,10 +8,10 @@
 //! Messages are forwarded unchanged, so to the protocol a relay is just a slower network.
 
 use crate::agents::AgentClient;
-use crate::raft::CatalogNode;
 use atoll_core::catalog::Catalog;
 use atoll_proto::internal::replication::{MemberReport, ReplicationState, StateUpdate};
 use atoll_proto::{CoordinatorId, WorkerId};
+use atoll_raft::CatalogNode;
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::Instant;

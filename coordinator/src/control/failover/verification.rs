@@ -2,12 +2,12 @@
 //! `docs/explanation/catalog-recovery.md`.
 
 use crate::agents::AgentClient;
-use crate::raft::CatalogNode;
 use atoll_core::catalog::{Catalog, CatalogCommand};
 use atoll_core::failover::{GroupObservations, ReceivedReport, ReplicationChange, plan_fence_all};
 use atoll_core::recovery::has_compared_quorum;
 use atoll_proto::internal::replication::{PostgresState, ReplicationState};
 use atoll_proto::{GroupId, WorkerId};
+use atoll_raft::CatalogNode;
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -32,7 +32,6 @@
 use super::write_pause::WritePauseTracker;
 use crate::agents::AgentClient;
 use crate::control::archive::store_catalog;
-use crate::raft::CatalogNode;
 use atoll_common::http::client::CallError;
 use atoll_common::{FailureStreak, failpoint, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome};
@@ -41,6 +40,7 @@ use atoll_core::routing::RoutingTable;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, PERMANENT_FAILURE_CODE};
 use atoll_proto::{CatalogVersion, GroupId, MoveId};
+use atoll_raft::CatalogNode;
 use futures::future::{Either, join_all};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

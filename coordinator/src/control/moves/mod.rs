@@ -9,8 +9,8 @@ mod driver;
 mod write_pause;
 
 use crate::agents::AgentClient;
-use crate::raft::{CatalogNode, LeaderTasks};
 use atoll_core::catalog::Catalog;
+use atoll_raft::{CatalogNode, LeaderTasks};
 use std::time::Duration;
 
 /// Runs one task per unfinished move while this coordinator is the leader. A failed step is retried

@@ -3,7 +3,6 @@
 //! ID.
 
 use crate::agents::{AgentClient, AgentStatusCache, largest_tenant, query_load};
-use crate::raft::CatalogNode;
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::rebalance::{
     BalancePolicy, GroupAvailability, PlannerGroup, PlannerInput, PlannerShard, ShardMove, plan,
@@ -13,6 +12,7 @@ use atoll_proto::api::rebalance::{RebalancePlan, RebalancePolicy};
 use atoll_proto::internal::agent::MoveCapabilities;
 use atoll_proto::internal::server_issue::{IssueKind, PinnedShard};
 use atoll_proto::{CollectionName, ShardId, WorkerId};
+use atoll_raft::CatalogNode;
 use futures::future::join_all;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};

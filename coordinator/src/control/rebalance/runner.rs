@@ -4,9 +4,9 @@
 
 use super::can_acknowledge_writes;
 use crate::agents::AgentStatusCache;
-use crate::raft::CatalogNode;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_core::catalog::Group;
+use atoll_raft::CatalogNode;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;

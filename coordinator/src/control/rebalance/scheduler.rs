@@ -3,11 +3,11 @@
 //! handled.
 
 use super::Rebalancer;
-use crate::raft::CatalogNode;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, ScheduledPlan};
 use atoll_core::rebalance::{BalancePolicy, ScheduleAction, due_action};
 use atoll_proto::api::rebalance::{GroupParticipation, RebalanceReport};
+use atoll_raft::CatalogNode;
 use jiff::Timestamp;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -5,7 +5,6 @@
 
 use super::plan::{ReconcilePlan, plan_reconciliation};
 use crate::agents::{AgentClient, AgentStatusCache};
-use crate::raft::CatalogNode;
 use atoll_common::http::client::CallError;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Group, Placement, RECOVERY_VERSION_GAP};
@@ -13,6 +12,7 @@ use atoll_core::routing::RoutingTable;
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::internal::agent::{DesiredState, DesiredStateAck};
 use atoll_proto::{CatalogVersion, GroupId, ShardId, WorkerId, error_chain};
+use atoll_raft::CatalogNode;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 use tokio::task::{self, JoinError, JoinSet};

@@ -2,9 +2,9 @@
 
 use super::plan::hosting_groups;
 use crate::agents::AgentStatusCache;
-use crate::raft::CatalogNode;
 use atoll_core::catalog::Catalog;
 use atoll_proto::{CatalogVersion, CollectionId};
+use atoll_raft::CatalogNode;
 use tokio::time::{Instant, timeout_at};
 
 /// The result of [`wait_for_convergence`]. Every variant except `Converged` means that the deadline

@@ -1,11 +1,11 @@
 //! Keeps the removal of a group from making a known loss of rows permanent.
 
 use crate::agents::{AgentClient, AgentStatusCache};
-use crate::raft::CatalogNode;
 use atoll_core::catalog::{Catalog, Group};
 use atoll_proto::GroupId;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::agent::{AgentStatus, FRESH_STATUS_TIMEOUT};
+use atoll_raft::CatalogNode;
 use std::sync::Arc;
 use tokio::time::Instant;
 

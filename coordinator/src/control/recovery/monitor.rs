@@ -1,10 +1,10 @@
 //! Decides whether this coordinator may act on its catalog, and runs a sender for each worker.
 
 use super::sender::CopySender;
-use crate::raft::CatalogNode;
 use atoll_core::catalog::Catalog;
 use atoll_core::recovery::{CatalogComparison, CatalogStatus};
 use atoll_proto::WorkerId;
+use atoll_raft::CatalogNode;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};

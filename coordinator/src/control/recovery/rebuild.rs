@@ -1,12 +1,12 @@
 //! Executes `atoll coordinator recover`: fetches the workers' copies, and commits the newest one.
 
 use crate::agents::AgentClient;
-use crate::raft::{CatalogNode, ProposeError};
 use atoll_core::catalog::{Catalog, CommandOutcome, FORMAT};
 use atoll_core::recovery::{CatalogBranch, CatalogStatus, RecoveryError, WorkerCopy, plan_recovery};
 use atoll_proto::WorkerName;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::catalog_copy::{RecoverRequest, RecoverResponse, StoredCatalog};
+use atoll_raft::{CatalogNode, ProposeError};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

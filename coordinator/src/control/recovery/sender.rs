@@ -4,11 +4,11 @@
 //! failover must not stall when only the leader is partitioned from the agent.
 
 use crate::agents::AgentClient;
-use crate::raft::CatalogNode;
 use atoll_core::recovery::CatalogStatus;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::internal::catalog_copy::{CatalogCopy, CopyStatus};
 use atoll_proto::{WorkerId, error_chain};
+use atoll_raft::CatalogNode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -10,10 +10,6 @@ use crate::control::recovery::{self, RecoverCatalogError};
 use crate::control::{failover, wal_positions};
 use crate::http::middleware::{audit, handle_internal};
 use crate::http::problem::{ApiError, ApiResult, rejection_problem};
-use crate::raft::{
-    APPEND_PATH, CatalogNode, ForwardedCommand, HEALTH_PATH, PROPOSE_PATH, PeerHealth, REMOVE_PATH,
-    RemoveCoordinatorRequest, RequestOrigin, SNAPSHOT_PATH, VOTE_PATH,
-};
 use atoll_common::ClusterSecret;
 use atoll_common::http::client::{FORWARDED_HEADER, MAX_BODY_BYTES};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, CommandRejection, RegistrationEffect};
@@ -29,6 +25,10 @@ use atoll_proto::internal::catalog_history::CatalogPosition;
 use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, READY_PATH};
 use atoll_proto::internal::restore::{RESTORE_PATH, RestoreReport};
 use atoll_proto::{GroupId, WorkerId};
+use atoll_raft::{
+    APPEND_PATH, CatalogNode, ForwardedCommand, HEALTH_PATH, PROPOSE_PATH, PeerHealth, REMOVE_PATH,
+    RemoveCoordinatorRequest, RequestOrigin, SNAPSHOT_PATH, VOTE_PATH,
+};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, Request, State};

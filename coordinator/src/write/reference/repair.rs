@@ -10,7 +10,6 @@
 use super::{ReferenceWriteGuard, ReferenceWriter};
 use crate::postgres::pool::ShardError;
 use crate::postgres::sql::reference;
-use crate::raft::LeaderTasks;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_common::backoff::Backoff;
@@ -18,6 +17,7 @@ use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome};
 use atoll_core::routing::grants::NamespaceGrant;
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::{CollectionId, GroupId, error_chain};
+use atoll_raft::LeaderTasks;
 use futures::future::try_join;
 use std::collections::BTreeSet;
 use std::error::Error;

@@ -8,7 +8,6 @@ use crate::http::extract::request_options::{RequestOptions, default_timeout};
 use crate::http::extract::uri::{PathParams, QueryParams};
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
-use crate::raft::CatalogNode;
 use atoll_core::catalog::{ApiKey, CatalogCommand, CommandOutcome, CommandRejection};
 use atoll_proto::api::api_key::{
     CreateKeyRequest, CreateKeyResponse, KeyAccess, KeyId, KeyInfo, KeyList, MAX_KEY_LIFETIME_SECONDS,
@@ -16,6 +15,7 @@ use atoll_proto::api::api_key::{
 };
 use atoll_proto::api::key_scope::KeyNamespaces;
 use atoll_proto::api::problem::Problem;
+use atoll_raft::CatalogNode;
 use axum::Extension;
 use axum::extract::State;
 use axum::http::header;

@@ -5,8 +5,8 @@
 use super::log_store::LogStore;
 use super::log_writer::{FORMAT_KEY, META};
 use super::state_machine::CatalogStateMachine;
-use crate::raft::rejoin::force_new_cluster;
-use crate::raft::types::{Entry, LogId, RaftMember, StorageError, TypeConfig, Vote};
+use crate::rejoin::force_new_cluster;
+use crate::types::{Entry, LogId, RaftMember, StorageError, TypeConfig, Vote};
 use atoll_core::catalog::{CatalogCommand, CommandEnvelope, testing};
 use atoll_core::failover::ReplicationChange;
 use atoll_proto::internal::replication::{Incarnation, RestoreNonce};

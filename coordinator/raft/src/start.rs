@@ -24,6 +24,7 @@ use atoll_proto::internal::catalog_history::TimelineId;
 use atoll_proto::internal::join::{JOIN_PATH, JoinRequest, JoinResponse};
 use atoll_proto::internal::replication::FailoverTiming;
 use atoll_proto::{CoordinatorId, error_chain};
+use futures::future::BoxFuture;
 use openraft::error::{InitializeError, RaftError};
 use openraft::{Config, ServerState, SnapshotPolicy};
 use std::collections::BTreeMap;
@@ -84,7 +85,7 @@ pub enum FirstStart {
 }
 
 /// The end of the error messages for a coordinator whose data directory must not be reused.
-pub(crate) const REJOIN_HINT: &str =
+pub const REJOIN_HINT: &str =
     "join it as a new coordinator with cluster.join (not cluster.bootstrap, which creates a separate cluster)";
 /// The advice for a damaged data directory that may hold the only copy of the catalog.
 const ONLY_COPY_HINT: &str =
@@ -160,7 +161,13 @@ impl CatalogNode {
     /// # Errors
     ///
     /// Fails if the data directory is unusable, incomplete or outdated. See [`RaftStartError`].
-    pub async fn start(settings: RaftSettings) -> Result<Self, RaftStartError> {
+    // The future is boxed, so that openraft's generic core is compiled here and not in the caller.
+    #[inline(never)]
+    pub fn start(settings: RaftSettings) -> BoxFuture<'static, Result<Self, RaftStartError>> {
+        Box::pin(Self::open_and_start(settings))
+    }
+
+    async fn open_and_start(settings: RaftSettings) -> Result<Self, RaftStartError> {
         let RaftSettings { data_dir, mut first_start, force_new_cluster_after, secret, tls, http, internal, timing } =
             settings;
         if let FirstStart::Join(seed_urls) = &mut first_start {

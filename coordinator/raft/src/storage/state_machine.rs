@@ -5,7 +5,7 @@
 //! waits for an index is therefore guaranteed to find its change in the routing table.
 
 use super::snapshot_file::{ReadSnapshotError, SnapshotContent, SnapshotFile};
-use crate::raft::types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig, abort_process};
+use crate::types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig, abort_process};
 use atoll_common::failpoint;
 use atoll_core::catalog::{Catalog, CommandOutcome, Coordinator, FORMAT};
 use atoll_core::routing::RoutingTable;

@@ -1,5 +1,5 @@
 //! The replicated catalog. All coordinators form one Raft group, built on openraft. No openraft
-//! type is exposed outside this module.
+//! type is exposed outside this crate.
 //!
 //! - [`CatalogNode`] is the handle for reading the routing table, proposing commands and changing
 //!   the membership. [`LeaderTasks`] runs background tasks on the leader.
@@ -9,7 +9,7 @@
 //! - `propose` sends commands to the leader. `membership` adds and removes coordinators.
 //! - `membership_status` detects this coordinator's removal. `peer_health` polls the others.
 //! - `network` sends Raft RPCs, and `receive` handles them.
-//! - [`storage`] has the log, the snapshot, the state machine and the identity file.
+//! - `storage` has the log, the snapshot, the state machine and the identity file.
 
 mod address;
 mod comparison;
@@ -23,7 +23,7 @@ mod propose;
 mod receive;
 mod rejoin;
 mod start;
-pub mod storage;
+mod storage;
 mod types;
 
 #[cfg(test)]
@@ -32,11 +32,11 @@ mod node_tests;
 pub use comparison::SharedComparison;
 pub use leader_tasks::LeaderTasks;
 pub use membership::{MembershipError, REMOVE_PATH, RemoveCoordinatorRequest, RequestOrigin};
-pub(crate) use network::{APPEND_PATH, SNAPSHOT_PATH, VOTE_PATH};
+pub use network::{APPEND_PATH, SNAPSHOT_PATH, VOTE_PATH};
 pub use node::{CatalogNode, NodeStopReason};
 pub use peer_health::{HEALTH_PATH, PeerHealth};
 pub use propose::{CommittedCommand, ForwardedCommand, PROPOSE_PATH, ProposeError};
-pub(crate) use start::REJOIN_HINT;
+pub use start::REJOIN_HINT;
 pub use start::{FirstStart, RaftSettings, RaftStartError};
 pub use storage::identity::IdentityFileError;
 pub use storage::log_store::OpenLogError;

@@ -6,7 +6,7 @@
 
 use super::FILE_MODE;
 use super::log_writer::{self, FlushTimer, LOG, LogWrite};
-use crate::raft::types::{Entry, LogId, StorageError, TypeConfig, Vote, newer_format};
+use crate::types::{Entry, LogId, StorageError, TypeConfig, Vote, newer_format};
 use atoll_common::fs::rename_durably;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader, StorageIOError};

@@ -1,5 +1,6 @@
 //! Shares the comparison of the catalog with the workers' copies, and stops an outdated catalog from
-//! changing. `control::recovery` feeds the comparison and publishes the status.
+//! changing. The coordinator's `control::recovery` feeds the comparison and publishes the
+//! status.
 
 use super::node::CatalogNode;
 use atoll_core::catalog::Catalog;

@@ -2,7 +2,7 @@
 //! catalog, the ID of the last log entry applied to it, and the membership.
 
 use super::FILE_MODE;
-use crate::raft::types::{LogId, SnapshotMeta};
+use crate::types::{LogId, SnapshotMeta};
 use atoll_common::fs::write_atomically;
 use atoll_core::catalog::{Catalog, FORMAT};
 use serde::{Deserialize, Serialize};

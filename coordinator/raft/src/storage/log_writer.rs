@@ -8,7 +8,7 @@
 //! openraft waits for each append, so a leader with a stalled disk stops its heartbeats and is
 //! replaced. [`FlushTimer`] lets the rest of the coordinator report the stall.
 
-use crate::raft::types::{LogId, TypeConfig, Vote, abort_process};
+use crate::types::{LogId, TypeConfig, Vote, abort_process};
 use atoll_common::fs::probe_disk;
 use openraft::storage::LogFlushed;
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};

@@ -19,11 +19,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Path of the `AppendEntries` RPC on the internal listener.
-pub(crate) const APPEND_PATH: &str = "/raft/v1/append";
+pub const APPEND_PATH: &str = "/raft/v1/append";
 /// Path of the `RequestVote` RPC.
-pub(crate) const VOTE_PATH: &str = "/raft/v1/vote";
+pub const VOTE_PATH: &str = "/raft/v1/vote";
 /// Path of the `InstallSnapshot` RPC.
-pub(crate) const SNAPSHOT_PATH: &str = "/raft/v1/snapshot";
+pub const SNAPSHOT_PATH: &str = "/raft/v1/snapshot";
 
 /// Delay before retrying an unreachable member. Well below the election timeout, so that a member
 /// that recovers is contacted by the leader before it starts an election.
