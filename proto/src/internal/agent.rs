@@ -21,13 +21,15 @@ use crate::internal::server_issue::ServerIssue;
 use crate::internal::sql_access::SqlLogin;
 use crate::internal::wal_report::WalReport;
 use crate::{
-    CatalogVersion, CollectionId, CollectionName, CollectionSettings, Generation, GroupId, GroupName, Lsn, MoveId,
-    Namespace, ShardId, SqlLoginName, WorkerId, WorkerName,
+    CatalogVersion, CollectionId, CollectionName, Generation, GroupId, GroupName, Lsn, MoveId, Namespace, ShardId,
+    SqlLoginName, WorkerId, WorkerName,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+
+pub use crate::internal::worker_database::{DesiredCollection, PostgresAddress, shard_schema};
 
 /// Agent endpoint: `GET` returns [`AgentStatus`].
 pub const STATUS_PATH: &str = "/agent/v1/status";
@@ -48,17 +50,6 @@ pub const REGISTER_PATH: &str = "/internal/v1/workers/register";
 /// The custom PostgreSQL setting that holds a managed server's worker name. Coordinators read it to
 /// check which server a pooler leads to.
 pub const WORKER_NAME_SETTING: &str = "atoll.worker_name";
-
-/// The address of a worker's PostgreSQL server. The password is never sent: each process reads it
-/// from its own configuration.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct PostgresAddress {
-    /// A host name or IP address.
-    pub host: String,
-    pub port: u16,
-    /// The database name, normally `atoll`.
-    pub database: String,
-}
 
 /// The versions and capacity of a PostgreSQL server, as reported by its agent.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -236,18 +227,6 @@ pub struct DesiredShard {
     pub generation: Generation,
 }
 
-/// A collection whose tables the agent creates or drops.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct DesiredCollection {
-    pub id: CollectionId,
-    /// The name of the collection and of its tables.
-    pub name: CollectionName,
-    pub settings: CollectionSettings,
-    /// The number of reindex commands so far. An HNSW index that was built at a lower count is
-    /// rebuilt.
-    pub reindex_epoch: u64,
-}
-
 /// Confirms that the agent has applied a [`DesiredState`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredStateAck {
@@ -422,14 +401,6 @@ pub const HNSW_MIN_ROWS: u64 = 1_000;
 
 /// The body of an agent's error response.
 pub type AgentProblem = Problem;
-
-/// Returns the name of the schema that holds a shard's tables, such as `s0007_g3`.
-///
-/// The name contains the placement's generation, so a statement that was routed by an outdated
-/// placement finds no table.
-pub fn shard_schema(shard: ShardId, generation: Generation) -> String {
-    format!("s{:04}_g{}", shard.0, generation.0)
-}
 
 /// The schema of the reference collections.
 pub const REFERENCE_SCHEMA: &str = "atoll_reference";

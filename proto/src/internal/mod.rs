@@ -25,3 +25,4 @@ pub mod restore;
 pub mod server_issue;
 pub mod sql_access;
 pub mod wal_report;
+mod worker_database;

@@ -13,8 +13,8 @@
 
 use crate::api::moves::MoveIndexProgress;
 use crate::api::problem::ProblemCode;
-use crate::internal::agent::{DesiredCollection, PostgresAddress, shard_schema};
 use crate::internal::catalog_history::CatalogPosition;
+use crate::internal::worker_database::{DesiredCollection, PostgresAddress, shard_schema};
 use crate::types::shard_map::ShardRange;
 use crate::{CatalogVersion, Durability, Generation, GroupId, MoveId, ShardId};
 use serde::{Deserialize, Serialize};

@@ -166,29 +166,8 @@ impl Field {
     }
 }
 
-impl Condition {
-    /// Evaluates the condition on one row.
-    pub fn matches(&self, row: &super::Attributes) -> bool {
-        let contains = |string: &[u8], text: &str| memchr::memmem::find(string, text.as_bytes()).is_some();
-        let stored = |field: &Field| stored_strings(row.stored_strings(), *field);
-
-        match self {
-            Self::All(parts) => parts.iter().all(|part| part.matches(row)),
-            Self::Any(parts) => parts.iter().any(|part| part.matches(row)),
-            Self::Not(part) => !part.matches(row),
-            Self::Terms(terms) => row.terms().any(|term| terms.binary_search_by(|other| other[..].cmp(term)).is_ok()),
-            Self::Range(range) => row.terms().any(|term| range.contains(term)),
-            Self::Substring(range, text) => {
-                row.terms().any(|term| range.contains(term) && contains(string_of_term(term), text))
-            }
-            Self::StoredSubstring(field, text) => stored(field).any(|string| contains(string, text)),
-            Self::StoredPrefix(field, text) => stored(field).any(|string| string.starts_with(text.as_bytes())),
-        }
-    }
-}
-
 impl TermRange {
-    fn contains(&self, term: &[u8]) -> bool {
+    pub(super) fn contains(&self, term: &[u8]) -> bool {
         *self.start <= *term && *term < *self.end
     }
 }

@@ -3,9 +3,9 @@
 //! The bodies use postcard, because formatting and parsing a vector as JSON takes longer than a
 //! small scan. Errors are JSON problem documents.
 
+use super::scope::{Cursor, Epoch, TableScope};
 use super::{AgentIndexState, AnalyzerId, Condition, KeywordQuery};
 use crate::CollectionId;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The agent's endpoint. `POST` takes a [`CandidateRequest`] and returns a [`CandidateResponse`].
@@ -50,26 +50,6 @@ pub enum CandidateQuery {
     Keyword(AnalyzerId, KeywordQuery),
 }
 
-/// The part of one table that a request covers.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct TableScope {
-    /// The table's schema.
-    pub schema: String,
-    /// The namespaces to scan.
-    pub namespaces: NamespaceScope,
-}
-
-/// A set of namespaces.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum NamespaceScope {
-    /// Every namespace.
-    All,
-    /// The namespaces that start with this text.
-    Prefix(String),
-    /// These namespaces.
-    List(Vec<String>),
-}
-
 /// The candidates of the requested tables, and the information that makes them safe to use.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CandidateResponse {
@@ -108,35 +88,4 @@ pub struct Candidate {
     pub lower_bound: f64,
     /// The upper bound of its distance.
     pub upper_bound: f64,
-}
-
-/// A set of finished transactions: all below `xmax` that are not in `in_progress`.
-///
-/// A row whose `written` column (the writing transaction's ID) is outside this set belongs to the
-/// *tail*: the rows that the index may lack, which a search reads from the table.
-/// [`tail_sql`](super::tail_sql) selects them.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cursor {
-    /// The first 64-bit transaction ID that is not covered.
-    pub xmax: u64,
-    /// The IDs below `xmax` that had not finished.
-    pub in_progress: Vec<u64>,
-}
-
-/// Identifies one uninterrupted run of a PostgreSQL server, in which no transaction ID is reused.
-///
-/// The value is a random number on which the agent's connection holds an advisory lock. A crash or
-/// restart ends all connections, so a connection that has seen the lock belongs to the same run.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Epoch(pub i64);
-
-/// Serializes a request or a response.
-pub fn encode(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(message, Vec::with_capacity(2_048))
-        .expect("the messages contain only types that postcard supports")
-}
-
-/// Parses a request or a response. Returns `None` if the bytes are not such a message.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    postcard::from_bytes(bytes).ok()
 }

@@ -1,6 +1,6 @@
 //! Flattens the columns that a filter can test into attribute terms and stored strings.
 
-use super::attribute::{Field, ValueType, encode_instant, encode_number};
+use super::attribute::{Condition, Field, ValueType, encode_instant, encode_number, stored_strings, string_of_term};
 use crate::types::instant::parse_instant;
 use crate::types::limits::{MAX_METADATA_DEPTH, MAX_VALUE_BYTES};
 use serde::{Deserialize, Serialize};
@@ -160,5 +160,26 @@ impl AttributeBuilder {
         }
 
         Attributes { terms, stored_strings: self.stored_strings }
+    }
+}
+
+impl Condition {
+    /// Evaluates the condition on one row.
+    pub fn matches(&self, row: &Attributes) -> bool {
+        let contains = |string: &[u8], text: &str| memchr::memmem::find(string, text.as_bytes()).is_some();
+        let stored = |field: &Field| stored_strings(row.stored_strings(), *field);
+
+        match self {
+            Self::All(parts) => parts.iter().all(|part| part.matches(row)),
+            Self::Any(parts) => parts.iter().any(|part| part.matches(row)),
+            Self::Not(part) => !part.matches(row),
+            Self::Terms(terms) => row.terms().any(|term| terms.binary_search_by(|other| other[..].cmp(term)).is_ok()),
+            Self::Range(range) => row.terms().any(|term| range.contains(term)),
+            Self::Substring(range, text) => {
+                row.terms().any(|term| range.contains(term) && contains(string_of_term(term), text))
+            }
+            Self::StoredSubstring(field, text) => stored(field).any(|string| contains(string, text)),
+            Self::StoredPrefix(field, text) => stored(field).any(|string| string.starts_with(text.as_bytes())),
+        }
     }
 }

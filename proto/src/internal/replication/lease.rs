@@ -6,7 +6,8 @@
 //! been chosen when the oldest of their replies was sent, and that reply is as good as an update from
 //! a confirmed leader.
 
-use super::state::{ReplicaId, ReplicationState};
+use super::replica::ReplicaId;
+use super::state::ReplicationState;
 use std::collections::BTreeMap;
 
 impl ReplicationState {

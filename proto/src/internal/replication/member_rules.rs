@@ -8,7 +8,8 @@
 //! Its updates renew the primary's *lease*, without which the agent stops the primary. The standbys'
 //! replies renew it too: see [`ReplicationState::quorum_replied_at`].
 
-use super::state::{GroupPhase, ReplicaId, ReplicationState, WalPosition};
+use super::replica::ReplicaId;
+use super::state::{GroupPhase, ReplicationState, WalPosition};
 use crate::WorkerId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 use super::*;
-use crate::internal::replication::restore_nonce::{LocalNonces, RestoreNonce};
-use crate::internal::replication::state::Incarnation;
+use crate::internal::replication::replica::{Incarnation, RestoreNonce};
+use crate::internal::replication::restore_nonce::LocalNonces;
 use crate::{CatalogVersion, Generation, Lsn};
 
 fn replica(worker: u64) -> ReplicaId {

@@ -8,6 +8,7 @@
 mod lease;
 mod member_rules;
 mod member_status;
+mod replica;
 mod report;
 mod restore_nonce;
 mod state;
@@ -16,8 +17,9 @@ mod timing;
 
 pub use member_rules::{LocalState, MemberAction, PostgresState, WalCompatibility, next_action, should_accept_state};
 pub use member_status::{MemberStatus, ReplayLag};
+pub use replica::{Incarnation, ReplicaId, RestoreNonce};
 pub use report::MemberReport;
-pub use restore_nonce::{LocalNonces, RestoreNonce};
-pub use state::{GroupPhase, Incarnation, ReplicaId, ReplicationState, WalPosition};
+pub use restore_nonce::LocalNonces;
+pub use state::{GroupPhase, ReplicationState, WalPosition};
 pub use state_update::{STATE_UPDATE_PATH, StateUpdate};
 pub use timing::{FailoverTiming, STATE_UPDATE_INTERVAL};

@@ -1,8 +1,8 @@
 //! The report from which the leader makes its failover decisions.
 
 use super::member_rules::PostgresState;
-use super::restore_nonce::RestoreNonce;
-use super::state::{ReplicaId, WalPosition};
+use super::replica::{ReplicaId, RestoreNonce};
+use super::state::WalPosition;
 use crate::{CatalogVersion, Generation};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

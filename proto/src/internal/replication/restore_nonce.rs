@@ -13,18 +13,9 @@
 //!
 //! A restore goes undetected if the snapshot was taken after the second-to-last nonce was recorded.
 
-use super::state::{Incarnation, ReplicaId, ReplicationState};
+use super::replica::{Incarnation, ReplicaId, RestoreNonce};
+use super::state::ReplicationState;
 use serde::{Deserialize, Serialize};
-
-/// One nonce in a replica's sequence.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreNonce {
-    /// The incarnation of the data directory that generated the nonce.
-    pub incarnation: Incarnation,
-    /// The number of earlier nonces in the sequence.
-    pub count: u64,
-    pub random: u64,
-}
 
 /// The last two nonces of a replica, which its agent persists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,26 +7,10 @@
 //!
 //! A replica is *fenced* once it neither serves nor streams under an older generation.
 
-use super::restore_nonce::RestoreNonce;
+use super::replica::{ReplicaId, RestoreNonce};
 use crate::{CatalogVersion, Generation, Lsn, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Numbers the successive data directories of one worker. The agent chooses a higher number
-/// whenever the data is lost or replaced by a base backup.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Incarnation(pub u64);
-
-/// Identifies one copy of a group's data, on the primary or on a standby.
-///
-/// A worker whose data directory was wiped is a different replica. It does not inherit the previous
-/// replica's place in the in-sync set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ReplicaId {
-    pub worker: WorkerId,
-    pub incarnation: Incarnation,
-}
 
 /// The end of a replica's WAL, ordered by generation and then by LSN.
 ///

@@ -3,8 +3,8 @@
 use super::state::ReplicationState;
 use super::timing::FailoverTiming;
 use crate::WorkerId;
-use crate::internal::agent::PostgresAddress;
 use crate::internal::catalog_history::CatalogPosition;
+use crate::internal::worker_database::PostgresAddress;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
