@@ -38,10 +38,11 @@ pub use reloadable::{Reloadable, log_reload};
 pub use rustls::{ClientConfig, ServerConfig};
 pub use secret::ClusterSecret;
 pub use tls::certificates::{
-    ServerTlsFiles, TlsError, TlsIdentity, TrustRoots, certificate_file_expiry, client_config, server_config,
+    ServerTlsFiles, TlsIdentity, TrustRoots, certificate_file_expiry, client_config, server_config,
     verify_server_certificate,
 };
 pub use tls::diagnosis::{TlsDiagnosis, TlsRemedy, explain_tls_error};
+pub use tls::error::TlsError;
 pub use tls::listener::{LogLevel, TlsListener};
 pub use tls::peers::{PeerTls, PeerTlsFiles};
 pub use tls::postgres::{PostgresTls, PostgresTlsMode};

@@ -2,6 +2,7 @@
 //! with TLS 1.2 and 1.3.
 
 use crate::tls::diagnosis::describe_error;
+use crate::tls::error::TlsError;
 use crate::tls::pem::{read_certificates, read_private_key};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
@@ -18,31 +19,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use x509_cert::Certificate;
 use x509_cert::der::Decode;
-
-/// An invalid TLS configuration. The message names the setting to correct.
-#[derive(Debug, thiserror::Error)]
-pub enum TlsError {
-    /// A file cannot be read.
-    #[error("{setting}: failed to read {}", path.display())]
-    Read {
-        /// The setting that refers to the file.
-        setting: String,
-        path: PathBuf,
-        source: std::io::Error,
-    },
-    /// A file does not contain a usable certificate or key.
-    #[error("{setting}: {} {detail}", path.display())]
-    InvalidContent {
-        /// The setting that refers to the file.
-        setting: String,
-        path: PathBuf,
-        /// The problem, phrased to follow the file name: "has expired".
-        detail: String,
-    },
-    /// The system's trust store is empty.
-    #[error("no system CA certificates were found: specify a CA file with --ca-file")]
-    NoSystemRoots,
-}
 
 /// The certificate and key of a server that does not require client certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

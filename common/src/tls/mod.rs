@@ -2,6 +2,7 @@
 
 pub(crate) mod certificates;
 pub(crate) mod diagnosis;
+pub(crate) mod error;
 pub(crate) mod listener;
 pub(crate) mod peers;
 mod pem;

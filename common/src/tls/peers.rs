@@ -3,9 +3,10 @@
 
 use crate::reloadable::Reloadable;
 use crate::tls::certificates::{
-    TlsError, TlsIdentity, client_config, client_verifier, read_ca_file, server_config, verify_server_certificate,
+    TlsIdentity, client_config, client_verifier, read_ca_file, server_config, verify_server_certificate,
 };
 use crate::tls::diagnosis::describe_error;
+use crate::tls::error::TlsError;
 use rustls::pki_types::UnixTime;
 use rustls::{ClientConfig, ServerConfig};
 use schemars::JsonSchema;

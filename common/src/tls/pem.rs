@@ -1,6 +1,6 @@
 //! Reads PEM files, with specific errors for common mistakes.
 
-use crate::tls::certificates::TlsError;
+use crate::tls::error::TlsError;
 use rustls::pki_types::pem::{Error as PemError, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::os::unix::fs::PermissionsExt;

@@ -2,7 +2,8 @@
 //! `require`, because encryption without verification does not stop a man-in-the-middle attack.
 
 use crate::reloadable::Reloadable;
-use crate::tls::certificates::{TlsError, TrustRoots, client_config, read_ca_file};
+use crate::tls::certificates::{TrustRoots, client_config, read_ca_file};
+use crate::tls::error::TlsError;
 use rustls::{ClientConfig, RootCertStore};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
