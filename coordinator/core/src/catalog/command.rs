@@ -1,7 +1,7 @@
 //! The commands stored in the Raft log, and the outcomes of applying them.
 
 use super::restore::deserialize_buffered_catalog;
-use super::{ApiKey, Catalog, CommandRejection, RestorePlan, RestoredClusterSettings, ScheduledPlan};
+use super::{ApiKey, Catalog, CommandRejection, RestorePlan, RestoredClusterSettings};
 use crate::failover::ReplicationChange;
 use crate::moves::{CleanupItem, PhaseResult};
 use crate::rebalance::{RequestedRunState, ShardMove};
@@ -339,6 +339,16 @@ impl CommandOutcome {
             Self::Done | Self::CoordinatorAdded { .. } | Self::WorkerRegistered { .. } => true,
         }
     }
+}
+
+/// A rebalance plan that the leader computed at a scheduled time.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ScheduledPlan {
+    pub plan_id: String,
+    /// The catalog version that the plan was computed from.
+    pub planned_at: CatalogVersion,
+    /// The moves, in execution order.
+    pub moves: Vec<ShardMove>,
 }
 
 /// A change of the shard layout. `to` is the new shard's group, which the catalog chooses if it is

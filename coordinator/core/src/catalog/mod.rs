@@ -4,6 +4,7 @@
 //! [`CommandOutcome`]. It never fails (a rejection is an outcome), never reads the clock and uses
 //! only ordered maps, so coordinators that apply the same log hold byte-identical catalogs.
 
+mod api_key;
 mod apply;
 mod backup;
 mod command;
@@ -21,11 +22,9 @@ mod sql_logins;
 pub mod testing;
 mod vectorchord;
 
+pub use api_key::{ApiKey, KeyDigest};
 pub use apply::RegistrationEffect;
-pub use apply::keys::{ApiKey, KeyDigest};
-pub use apply::reference_copies::ReferenceCopyState;
-pub use apply::schedule::ScheduledPlan;
-pub use command::{CatalogCommand, CommandEnvelope, CommandOutcome, ReshardRequest};
+pub use command::{CatalogCommand, CommandEnvelope, CommandOutcome, ReshardRequest, ScheduledPlan};
 pub use layout::{ReshardedShard, ShardLayout};
 pub use losses::{LossCause, WalHistory, WriteLoss};
 pub use members::{Coordinator, Group, RemovedGroup, RemovedWorker, Worker};
@@ -150,6 +149,16 @@ pub struct Placement {
     /// A fencing token that increases with each change of owner. It is part of the name of the
     /// shard's PostgreSQL schema.
     pub generation: Generation,
+}
+
+/// The last recorded state of one group's copy of a reference collection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ReferenceCopyState {
+    /// The copy may differ from the authoritative one. Holds the version of the latest stale mark.
+    Stale(CatalogVersion),
+    /// The copy matched the authoritative one when its last repair finished.
+    InSync,
 }
 
 impl Default for Catalog {

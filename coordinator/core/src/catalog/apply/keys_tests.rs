@@ -3,6 +3,9 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::catalog::CatalogCommand;
+use crate::catalog::api_key::KeyDigest;
+use atoll_proto::api::api_key::KeyAccess;
+use atoll_proto::api::key_scope::KeyNamespaces;
 
 fn key(access: KeyAccess, expires_s: Option<i64>) -> ApiKey {
     let (namespaces, digest) = (KeyNamespaces::default(), KeyDigest([0xa5; 32]));

@@ -4,13 +4,13 @@
 mod aliases;
 mod coordinators;
 mod groups;
-pub(crate) mod keys;
+mod keys;
 mod moves;
 mod rebalance;
-pub(crate) mod reference_copies;
+mod reference_copies;
 mod replication;
 mod reshard;
-pub(crate) mod schedule;
+mod schedule;
 
 use super::{
     Catalog, CatalogCommand, ClusterParameters, Collection, CommandEnvelope, CommandOutcome, CommandRejection,

@@ -28,21 +28,10 @@
 //! In-sync copies are never repaired otherwise: if the oldest group's server were restored from a
 //! backup, a repair would spread its data loss to every copy.
 
-use crate::catalog::{Catalog, CommandOutcome, CommandRejection};
+use crate::catalog::{Catalog, CommandOutcome, CommandRejection, ReferenceCopyState};
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::{CatalogVersion, CollectionId, Distribution, GroupId};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-
-/// The last recorded state of one group's copy of a reference collection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ReferenceCopyState {
-    /// The copy may differ from the authoritative one. Holds the version of the latest stale mark.
-    Stale(CatalogVersion),
-    /// The copy matched the authoritative one when its last repair finished.
-    InSync,
-}
 
 impl Catalog {
     /// Returns the stale copies of all active reference collections. None can be repaired while a

@@ -3,21 +3,11 @@
 //! At each time of the policy's cron schedule, a rebalance run starts or resumes. If the policy has
 //! a window, the run pauses when the window ends. All times are Unix seconds from the command.
 
+use crate::catalog::command::ScheduledPlan;
 use crate::catalog::{Catalog, CommandOutcome};
-use crate::rebalance::{MAX_SCHEDULE_DELAY_SECONDS, RequestedRunState, ScheduleState, ScheduleWindow, ShardMove};
+use crate::rebalance::{MAX_SCHEDULE_DELAY_SECONDS, RequestedRunState, ScheduleState, ScheduleWindow};
 use atoll_proto::CatalogVersion;
 use atoll_proto::api::rebalance::RebalancePolicy;
-use serde::{Deserialize, Serialize};
-
-/// A rebalance plan that the leader computed at a scheduled time.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ScheduledPlan {
-    pub plan_id: String,
-    /// The catalog version that the plan was computed from.
-    pub planned_at: CatalogVersion,
-    /// The moves, in execution order.
-    pub moves: Vec<ShardMove>,
-}
 
 impl Catalog {
     /// Stores a changed policy. Scheduled times up to `now_s` count as handled, and never fire.

@@ -7,7 +7,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::catalog::{CatalogCommand, CommandRejection, testing};
-use crate::rebalance::RunMoveStatus;
+use crate::rebalance::{RunMoveStatus, ShardMove};
 use atoll_proto::api::rebalance::{MoveSkipReason, RebalanceRunState};
 use atoll_proto::{GroupId, MoveId};
 
