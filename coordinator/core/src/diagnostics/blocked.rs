@@ -1,6 +1,6 @@
 //! Findings about collections whose tables an agent cannot create, change or drop.
 
-use super::WorkerHealth;
+use super::worker_health::WorkerHealth;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use atoll_proto::internal::agent::BlockedCollection;
 

@@ -1,8 +1,57 @@
 //! Findings about groups with standbys: a missing primary, a lost or barely met write quorum, and
 //! members that could not be promoted.
 
-use super::{GroupHealth, MemberHealth};
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
+
+/// The replication health of a group that has standbys.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GroupHealth {
+    pub name: String,
+    /// Whether a primary is serving requests.
+    pub has_primary: bool,
+    /// Whether the leader waits for more members to confirm that the catalog has not forgotten a failover.
+    pub is_unverified: bool,
+    /// The number of replicas that must hold a write before it is acknowledged.
+    pub write_quorum: u32,
+    /// The configured number of workers per group.
+    pub replicas: u32,
+    /// Whether any shard is placed in the group. False while the group is being assembled, and
+    /// after it has been drained.
+    pub owns_shards: bool,
+    pub members: Vec<MemberHealth>,
+}
+
+/// The replication health of one worker in a [`GroupHealth`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemberHealth {
+    pub name: String,
+    /// Whether the worker is in the group's in-sync set, whose members may confirm writes and be
+    /// promoted.
+    pub in_sync: bool,
+    /// Whether both the agent and PostgreSQL respond.
+    pub up: bool,
+    /// Whether the worker streams WAL from the primary. Also true for the primary itself.
+    pub is_streaming: bool,
+    /// Whether the worker's data directory was restored from an older snapshot or backup.
+    pub restored: bool,
+}
+
+impl GroupHealth {
+    /// Returns the expected number of workers. This can exceed the number of members, because
+    /// shards can move to a group before its last worker has registered.
+    pub fn size(&self) -> usize {
+        self.members.len().max(if self.owns_shards { self.replicas as usize } else { 0 })
+    }
+
+    /// Counts the in-sync replicas that are up and were not restored from a snapshot.
+    ///
+    /// While the group has a primary, only the primary and its streaming standbys count, because no
+    /// other replica can confirm a write.
+    pub fn available_in_sync(&self) -> usize {
+        let intact = self.members.iter().filter(|member| member.in_sync && member.up && !member.restored);
+        intact.filter(|member| member.is_streaming || !self.has_primary).count()
+    }
+}
 
 /// Appends the findings for one group. Workers that are down are reported separately, by
 /// `check_worker`.

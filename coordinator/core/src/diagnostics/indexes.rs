@@ -1,6 +1,6 @@
 //! Findings about a worker's indexes. Each kind of problem is one finding per worker.
 
-use super::WorkerHealth;
+use super::worker_health::WorkerHealth;
 use crate::catalog::name_list::format_name_list;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use atoll_proto::api::index_build::{HnswBuild, HnswBuildState};
@@ -11,17 +11,6 @@ use atoll_proto::{CollectionName, ShardId};
 const MAX_LAG_SECONDS: f64 = 60.0;
 /// The age at which a transaction that blocks a build is reported.
 const MAX_BLOCKER_AGE_SECONDS: u64 = 1_800;
-
-/// The indexes in a worker's last status.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct WorkerIndexes {
-    pub quantized: Vec<AgentIndexStatus>,
-    pub text: Vec<AgentIndexStatus>,
-    /// The running and queued HNSW builds.
-    pub hnsw_builds: Vec<HnswBuild>,
-    /// The collections of index kind `vchordrq`, if the worker lacks VectorChord.
-    pub missing_vectorchord: Vec<CollectionName>,
-}
 
 /// Returns the findings about a worker's indexes. A worker that is down has none, because its last
 /// status is stale.
@@ -129,6 +118,7 @@ fn table_name(collection: &CollectionName, shard: Option<ShardId>) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::diagnostics::worker_health::WorkerIndexes;
     use AgentIndexState::{Building, Ready, Unavailable};
     use atoll_proto::api::index_build::BlockingTransaction;
 

@@ -20,14 +20,16 @@ mod reference_copies;
 mod resources;
 mod servers;
 mod stalls;
+mod worker_health;
 
 pub use archives::ArchiveHealth;
-pub use indexes::WorkerIndexes;
+pub use groups::{GroupHealth, MemberHealth};
 pub use moves::{MoveHealth, move_capability_finding};
 pub use namespaces::{HotNamespace, RequestCounter};
 pub use partitions::CoordinatorPartition;
 pub use reference_copies::StaleCopy;
 pub use stalls::{MoveObservation, MoveStall, StallTracker};
+pub use worker_health::{WorkerHealth, WorkerIndexes};
 
 use crate::catalog::WriteLoss;
 use crate::recovery::CatalogStatus;
@@ -36,8 +38,7 @@ use atoll_proto::api::collection::CollectionState;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use atoll_proto::api::rebalance::ReshardSuggestion;
 use atoll_proto::api::search::SearchProfile;
-use atoll_proto::internal::agent::{BlockedCollection, DiskSpace, MIN_PGVECTOR_VERSION, MoveCapabilities};
-use atoll_proto::internal::server_issue::ServerIssue;
+use atoll_proto::internal::agent::{DiskSpace, MIN_PGVECTOR_VERSION};
 
 /// The age at which row counts are reported as stale. Agents count rows every 10 seconds, or less
 /// often if the tables are large.
@@ -102,86 +103,6 @@ pub struct ClusterHealth {
     /// The shared cache's address and connection error. `None` if the cache works or is not
     /// configured.
     pub shared_cache_failure: Option<String>,
-}
-
-/// A worker's state, mostly taken from its agent's latest status.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct WorkerHealth {
-    pub name: String,
-    pub group: String,
-    pub is_standby: bool,
-    /// Whether both the agent and PostgreSQL respond.
-    pub up: bool,
-    /// The installed pgvector version.
-    pub pgvector: String,
-    /// The agent's reason why it cannot apply the desired state, or why the server is unfit as a
-    /// standby.
-    pub config_problem: Option<String>,
-    /// The collections whose tables the agent cannot create, change or drop. Empty for standbys.
-    pub blocked_collections: Vec<BlockedCollection>,
-    /// Current and recently corrected problems that the agent reports.
-    pub issues: Vec<ServerIssue>,
-    /// Schemas that hold rows of shards which the catalog places in another group.
-    pub unplaced_schemas: Vec<String>,
-    /// Shard schemas that the agent recreated empty after their rows were lost.
-    pub emptied_schemas: Vec<String>,
-    /// Seconds since the agent last counted rows. `None` before the first count, and for standbys.
-    pub statistics_age_seconds: Option<u64>,
-    /// The server's settings and privileges for shard moves. `None` if unknown, and for standbys.
-    pub move_capabilities: Option<MoveCapabilities>,
-    /// The space on the data directory's file system. `None` if unknown.
-    pub disk: Option<DiskSpace>,
-    pub indexes: WorkerIndexes,
-}
-
-/// The replication health of a group that has standbys.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct GroupHealth {
-    pub name: String,
-    /// Whether a primary is serving requests.
-    pub has_primary: bool,
-    /// Whether the leader waits for more members to confirm that the catalog has not forgotten a failover.
-    pub is_unverified: bool,
-    /// The number of replicas that must hold a write before it is acknowledged.
-    pub write_quorum: u32,
-    /// The configured number of workers per group.
-    pub replicas: u32,
-    /// Whether any shard is placed in the group. False while the group is being assembled, and
-    /// after it has been drained.
-    pub owns_shards: bool,
-    pub members: Vec<MemberHealth>,
-}
-
-/// The replication health of one worker in a [`GroupHealth`].
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct MemberHealth {
-    pub name: String,
-    /// Whether the worker is in the group's in-sync set, whose members may confirm writes and be
-    /// promoted.
-    pub in_sync: bool,
-    /// Whether both the agent and PostgreSQL respond.
-    pub up: bool,
-    /// Whether the worker streams WAL from the primary. Also true for the primary itself.
-    pub is_streaming: bool,
-    /// Whether the worker's data directory was restored from an older snapshot or backup.
-    pub restored: bool,
-}
-
-impl GroupHealth {
-    /// Returns the expected number of workers. This can exceed the number of members, because
-    /// shards can move to a group before its last worker has registered.
-    pub fn size(&self) -> usize {
-        self.members.len().max(if self.owns_shards { self.replicas as usize } else { 0 })
-    }
-
-    /// Counts the in-sync replicas that are up and were not restored from a snapshot.
-    ///
-    /// While the group has a primary, only the primary and its streaming standbys count, because no
-    /// other replica can confirm a write.
-    pub fn available_in_sync(&self) -> usize {
-        let intact = self.members.iter().filter(|member| member.in_sync && member.up && !member.restored);
-        intact.filter(|member| member.is_streaming || !self.has_primary).count()
-    }
 }
 
 /// A search profile whose estimated recall on a collection is below its target.

@@ -5,7 +5,8 @@
 //! must be configured by its operator, because PostgreSQL's defaults do not allow moves. The
 //! operator may not want moves, so those findings are only informational.
 
-use super::{MoveStall, WorkerHealth};
+use super::MoveStall;
+use super::worker_health::WorkerHealth;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use atoll_proto::internal::agent::MoveCapabilities;
 

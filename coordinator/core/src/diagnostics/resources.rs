@@ -1,7 +1,7 @@
 //! Findings about disks and expiring certificates. The corresponding alerts in
 //! `deploy/monitoring/rules/alerts.yml` use the same thresholds.
 
-use super::WorkerHealth;
+use super::worker_health::WorkerHealth;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use atoll_proto::internal::agent::DiskSpace;
 

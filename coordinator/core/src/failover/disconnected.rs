@@ -2,7 +2,7 @@
 //! reports. The result is used to detect an isolated primary: one that serves, but that too few
 //! standbys reach. A group's generation increases with each attempt to choose a primary.
 
-use super::step::{ReceivedReport, follows_at_generation};
+use super::observations::{ReceivedReport, follows_at_generation};
 use atoll_proto::internal::replication::{FailoverTiming, ReplicaId, ReplicationState};
 use atoll_proto::{Generation, WorkerId};
 use std::collections::BTreeMap;

@@ -15,7 +15,7 @@
 //! positions are final. A fencing quorum is N - W + 1 of the N in-sync replicas, for write quorum
 //! W. `local` writes are acknowledged without waiting for a standby.
 
-use super::step::{GroupObservations, following_replicas, is_fresh, serving_primary_report};
+use super::observations::{GroupObservations, following_replicas, is_fresh, serving_primary_report};
 use atoll_proto::WorkerId;
 use atoll_proto::internal::replication::{ReplicaId, ReplicationState};
 use std::cmp::Reverse;

@@ -7,7 +7,7 @@
 //! A failover needs a fencing quorum: N - W + 1 of the N in-sync replicas, for write quorum W. The
 //! survivor is the replica that becomes the primary when an operator accepts data loss.
 
-use super::step::is_current_primary;
+use super::observations::is_current_primary;
 use super::transition::ReplicationChange;
 use atoll_proto::WorkerId;
 use atoll_proto::internal::replication::{

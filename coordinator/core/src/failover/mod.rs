@@ -29,6 +29,7 @@ mod failure_detector;
 mod in_sync;
 mod isolated_primary;
 mod manual;
+mod observations;
 #[cfg(test)]
 mod simulation;
 mod step;
@@ -43,6 +44,7 @@ pub use manual::{
     MAX_SWITCHOVER_LAG_BYTES, ManualRejection, MemberStatuses, is_serving_primary, may_serve_behind_partition,
     plan_accept_loss, plan_switchover,
 };
-pub use step::{FailoverStep, GroupObservations, ReceivedReport, next_step};
+pub use observations::{GroupObservations, ReceivedReport};
+pub use step::{FailoverStep, next_step};
 pub use transition::{ReplicationChange, apply_change, merge_diverged};
 pub use unverified::plan_fence_all;

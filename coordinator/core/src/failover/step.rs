@@ -8,21 +8,23 @@
 //! runs detached (streaming from no primary), so that its WAL position is final. A fencing quorum
 //! is N - W + 1 of the N in-sync replicas, for write quorum W.
 
-use super::failure_detector::{PrimaryEvidence, SuspicionReason, detect_failure};
+use super::failure_detector::{SuspicionReason, detect_failure};
 use super::in_sync::next_in_sync_change;
 use super::isolated_primary;
+use super::observations::{
+    GroupObservations, ReceivedReport, can_complete_fence, following_replicas, is_current_primary,
+    serving_primary_report,
+};
 use super::transition::ReplicationChange;
 use atoll_proto::WorkerId;
 use atoll_proto::internal::replication::{
-    FailoverTiming, GroupPhase, MemberReport, PostgresState, ReplicaId, ReplicationState, RestoreNonce,
+    GroupPhase, MemberReport, PostgresState, ReplicaId, ReplicationState, RestoreNonce,
 };
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 // `FailoverTiming` scales all of these times.
 
-/// A report counts as fresh for this long.
-const REPORT_TTL_MS: u64 = 2_000;
 /// Time limit for the `HandingOver` phase. The group is then fenced without a preferred candidate.
 const HAND_OVER_TIMEOUT_MS: u64 = 2_000;
 /// Replaces `HAND_OVER_TIMEOUT_MS` while the primary is still shutting down. It may be sending WAL
@@ -37,50 +39,6 @@ const CANDIDATE_REPORT_TIMEOUT_MS: u64 = 1_500;
 const PROMOTION_TIMEOUT_MS: u64 = 10_000;
 /// A repair that writes depend on no longer waits for the replicas that have been absent for this long.
 const REPAIR_WAIT_TIMEOUT_MS: u64 = 5_000;
-
-/// A member's report and its age at the leader.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReceivedReport {
-    pub report: MemberReport,
-    /// The time since the leader obtained the report. This excludes `report.age_ms`, the age that
-    /// it had when it was sent.
-    pub age_ms: u64,
-}
-
-/// The leader's in-memory observations of one group. The input of [`next_step`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GroupObservations {
-    /// The latest report of each worker.
-    pub reports: BTreeMap<WorkerId, ReceivedReport>,
-    /// The time since this leader first observed the current version of the replication state.
-    pub phase_ms: u64,
-    pub evidence: PrimaryEvidence,
-    /// The time for which each in-sync standby has not been streaming, according to the primary.
-    pub absent_ms: BTreeMap<ReplicaId, u64>,
-    /// The time for which each standby has been disconnected, according to its own reports. Covers
-    /// only standbys that were connected at the current generation and have reported ever since.
-    pub disconnected_ms: BTreeMap<ReplicaId, u64>,
-    /// True if the interval for recording restore nonces, which detect restored data directories,
-    /// has elapsed.
-    pub nonces_due: bool,
-    pub timing: FailoverTiming,
-}
-
-impl GroupObservations {
-    /// Returns true if the phase has lasted for `default_ms`, scaled by the timing.
-    fn phase_exceeds(&self, default_ms: u64) -> bool {
-        self.phase_ms >= self.timing.scale_ms(default_ms)
-    }
-
-    fn report_ttl_ms(&self) -> u64 {
-        self.timing.scale_ms(REPORT_TTL_MS)
-    }
-
-    /// Returns the latest report of the replica's worker, unless it is about another data directory.
-    fn report_of(&self, replica: ReplicaId) -> Option<&ReceivedReport> {
-        self.reports.get(&replica.worker).filter(|received| received.report.replica == replica)
-    }
-}
 
 /// The leader's next action for a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -149,31 +107,6 @@ fn in_sync_change(
     next_in_sync_change(state, primary, &observed.absent_ms, &following, &unpromotable, observed.timing)
 }
 
-/// Returns the primary's report if it arrived recently and shows it serving at the current
-/// generation.
-pub(super) fn serving_primary_report<'a>(
-    state: &ReplicationState,
-    observed: &'a GroupObservations,
-) -> Option<&'a MemberReport> {
-    let ReceivedReport { report, age_ms } = observed.reports.get(&state.primary.worker)?;
-    let is_serving =
-        *age_ms < observed.report_ttl_ms() && report.replica == state.primary && is_current_primary(state, report);
-    is_serving.then_some(report)
-}
-
-/// Returns true if the report shows a primary whose WAL contains the current generation, and whose
-/// data was not restored from a snapshot.
-pub(super) fn is_current_primary(state: &ReplicationState, report: &MemberReport) -> bool {
-    let at_generation = report.position.is_some_and(|position| position.generation == state.generation);
-    report.server == PostgresState::Primary && at_generation && !report.restored
-}
-
-/// Returns the replicas with a fresh report of following the primary.
-pub(super) fn following_replicas(state: &ReplicationState, observed: &GroupObservations) -> BTreeSet<ReplicaId> {
-    let followers = observed.reports.values().filter(|received| is_following(state, received, observed.timing));
-    followers.map(|received| received.report.replica).collect()
-}
-
 /// Returns the standbys that report that they could not be fenced or promoted.
 fn unpromotable_standbys(state: &ReplicationState, observed: &GroupObservations) -> BTreeSet<ReplicaId> {
     let reports = observed.reports.values().map(|received| &received.report);
@@ -181,26 +114,6 @@ fn unpromotable_standbys(state: &ReplicationState, observed: &GroupObservations)
         .filter(|report| report.unpromotable && report.replica != state.primary)
         .map(|report| report.replica)
         .collect()
-}
-
-/// Returns true if the report is fresh and shows the member following the primary.
-fn is_following(state: &ReplicationState, received: &ReceivedReport, timing: FailoverTiming) -> bool {
-    received.report.server == PostgresState::Following { worker: state.primary.worker } && is_fresh(received, timing)
-}
-
-/// Like `is_following`, but the member must also have persisted the current generation.
-pub(super) fn follows_at_generation(
-    state: &ReplicationState,
-    received: &ReceivedReport,
-    timing: FailoverTiming,
-) -> bool {
-    is_following(state, received, timing) && received.report.generation == state.generation
-}
-
-/// Returns true if the report describes a recent observation. Both ages count, because an agent
-/// whose server hangs keeps resending its last report.
-pub(super) fn is_fresh(ReceivedReport { report, age_ms }: &ReceivedReport, timing: FailoverTiming) -> bool {
-    age_ms.saturating_add(report.age_ms) < timing.scale_ms(REPORT_TTL_MS)
 }
 
 /// Counts the in-sync replicas, other than `excluded`, that are expected to complete a fence.
@@ -212,13 +125,6 @@ fn count_fenceable(state: &ReplicationState, observed: &GroupObservations, exclu
 /// was not restored from a snapshot.
 fn is_fenceable(observed: &GroupObservations, replica: ReplicaId) -> bool {
     observed.report_of(replica).is_some_and(|received| can_complete_fence(received, observed.timing))
-}
-
-/// Like [`is_fenceable`], for whichever replica has sent the report.
-pub(super) fn can_complete_fence(received: &ReceivedReport, timing: FailoverTiming) -> bool {
-    let report = &received.report;
-    let is_usable = !matches!(report.server, PostgresState::Unusable { .. });
-    is_usable && !report.disk_stalled && !report.restored && is_fresh(received, timing)
 }
 
 /// Starts a switchover if the primary's agent is shutting down. The target is the most advanced

@@ -3,6 +3,8 @@
 
 use super::super::testing::{observed, replica, replica_set, report};
 use super::*;
+use crate::failover::failure_detector::PrimaryEvidence;
+use crate::failover::observations::REPORT_TTL_MS;
 use atoll_proto::internal::replication::{Incarnation, RestoreNonce};
 use atoll_proto::{CatalogVersion, Generation};
 use std::collections::BTreeSet;

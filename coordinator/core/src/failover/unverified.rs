@@ -4,7 +4,7 @@
 //! the members knows of no such failover, that primary has acknowledged no `quorum` write. The group can
 //! then fail over at a generation that outranks the forgotten one.
 
-use super::step::{ReceivedReport, can_complete_fence};
+use super::observations::{ReceivedReport, can_complete_fence};
 use super::transition::ReplicationChange;
 use atoll_proto::WorkerId;
 use atoll_proto::internal::replication::{FailoverTiming, Incarnation, PostgresState, ReplicaId, ReplicationState};

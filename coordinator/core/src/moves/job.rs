@@ -8,7 +8,6 @@
 //! A *resharding job* (a split, an isolation, a spread or a merge) is a move with several sources or
 //! targets. It retires every source and builds every target, even one that keeps a source's shard ID.
 
-use super::step::MoveSide;
 use atoll_proto::api::moves::{MoveKind, MovePhase};
 use atoll_proto::internal::moves::{MoveSource, MoveTarget};
 use atoll_proto::{CatalogVersion, Generation, GroupId, Namespace, ShardId};
@@ -58,6 +57,15 @@ pub struct MoveJob {
     pub error: Option<String>,
     /// The objects that may exist on the servers because of this move, and still need cleanup.
     pub cleanups: BTreeSet<CleanupItem>,
+}
+
+/// One side of a move. A resharding job can have several groups on a side, and a group on both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MoveSide {
+    /// The groups that own the rows until the switch.
+    Source,
+    /// The groups that own the rows after the switch.
+    Target,
 }
 
 /// An object that a move may leave on a server. It is recorded before the object is created.

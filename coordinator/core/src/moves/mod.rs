@@ -23,6 +23,6 @@ mod simulation;
 mod step;
 
 pub use atoll_proto::internal::moves::{MoveSource, MoveTarget};
-pub use job::{CleanupItem, MoveJob, PhaseResult};
+pub use job::{CleanupItem, MoveJob, MoveSide, PhaseResult};
 pub use responses::SideResponse;
-pub use step::{MoveSide, MoveStep, PhaseProgress, next_step};
+pub use step::{MoveStep, PhaseProgress, next_step};

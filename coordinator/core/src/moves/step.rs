@@ -11,7 +11,7 @@
 //! A side of a resharding job can have several groups. Each of them executes every command of its
 //! side, and [`SideResponse`] combines their responses.
 
-use super::job::{CleanupItem, MoveJob, PhaseResult};
+use super::job::{CleanupItem, MoveJob, MoveSide, PhaseResult};
 use super::responses::SideResponse;
 use atoll_proto::GroupId;
 use atoll_proto::api::moves::MovePhase;
@@ -50,15 +50,6 @@ const FAILURES_PER_ITEM: u32 = 3;
 const MAX_UNDO_FAILURES: u32 = 3;
 /// The retired schema is kept for this long, for searches that were in flight at the switch.
 const DROP_RETIRED_DELAY_MS: u64 = 3_000;
-
-/// One side of a move. A resharding job can have several groups on a side, and a group on both.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MoveSide {
-    /// The groups that own the rows until the switch.
-    Source,
-    /// The groups that own the rows after the switch.
-    Target,
-}
 
 /// The leader's in-memory progress in the current phase of a move. It is reset in each phase, and
 /// losing it is safe.

@@ -5,7 +5,6 @@
 //! utilization is its shards' total load divided by its relative capacity. A shard is *counted* if
 //! its load is known, and a group is counted if all its shards are.
 
-use super::plan::PlanStep;
 use super::utilization::Utilization;
 use super::{BalancePolicy, GroupAvailability, PlannerGroup, PlannerInput};
 use atoll_proto::api::rebalance::{GroupParticipation, MoveReason};
@@ -18,6 +17,18 @@ use std::collections::{BTreeMap, BTreeSet};
 const MIN_GAIN_DIVISOR: u128 = 4;
 /// Two loads are *similar* if they differ by at most 1/10.
 const SIMILAR_LOAD_DIVISOR: u64 = 10;
+
+/// A planned move with its load and reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct PlanStep {
+    pub(super) shard: ShardId,
+    pub(super) load: u64,
+    /// True if `load` was measured, false if it is the assumed mean.
+    pub(super) counted: bool,
+    pub(super) from: GroupId,
+    pub(super) to: GroupId,
+    pub(super) reason: MoveReason,
+}
 
 /// The simulated distribution of shards over the reachable groups.
 #[derive(Debug, Clone, Default)]

@@ -18,7 +18,7 @@
 //! After each move in steps 2 and 3, both groups' utilizations lie strictly between their previous
 //! ones. The maximum never rises and the minimum never falls, so the algorithm terminates.
 
-use super::balance::BalanceState;
+use super::balance::{BalanceState, PlanStep};
 use super::report::build_report;
 use super::{BalancePolicy, PlannerInput};
 use atoll_proto::api::rebalance::{BalanceBy, MoveReason, RebalanceReport};
@@ -50,18 +50,6 @@ impl ShardMove {
     pub fn involves_group(self, group: GroupId) -> bool {
         self.from == group || self.to == group
     }
-}
-
-/// A planned move with its load and reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct PlanStep {
-    pub(super) shard: ShardId,
-    pub(super) load: u64,
-    /// True if `load` was measured, false if it is the assumed mean.
-    pub(super) counted: bool,
-    pub(super) from: GroupId,
-    pub(super) to: GroupId,
-    pub(super) reason: MoveReason,
 }
 
 /// Plans the moves that empty draining groups and balance the others. The result is deterministic.

@@ -1,9 +1,8 @@
 //! Builds the user-facing report that explains a plan. It makes no planning decisions.
 
-use super::balance::{BalanceState, group_participation};
+use super::balance::{BalanceState, PlanStep, group_participation};
 use super::cost::estimate_cost;
 use super::input::{MIN_QUERY_LOAD, ShardSize};
-use super::plan::PlanStep;
 use super::suggest::suggest;
 use super::{BalancePolicy, GroupAvailability, PlannerGroup, PlannerInput};
 use atoll_proto::api::rebalance::{

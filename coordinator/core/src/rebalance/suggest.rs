@@ -4,8 +4,7 @@
 //! A namespace that is too large alone is spread. One that is at least half of a shared shard is
 //! isolated. Any other shard is split.
 
-use super::balance::BalanceState;
-use super::plan::PlanStep;
+use super::balance::{BalanceState, PlanStep};
 use super::{BalancePolicy, GroupAvailability, PlannerInput, PlannerShard, ShardSize, ShardTenant};
 use atoll_proto::api::rebalance::{BalanceBy, ReshardSuggestion, SuggestionKind};
 use atoll_proto::types::limits::MAX_SPREAD_SHARDS;
