@@ -1,7 +1,7 @@
 //! Limits a listener's open connections, so that clients cannot use up the process's file
 //! descriptors. [`ConnectionTable`] chooses the connection to close when the listener is full.
 
-use super::middleware::admission::Rejection;
+use super::limits::Rejection;
 use crate::telemetry::Metrics;
 use atoll_common::fs::raise_open_file_limit;
 use atoll_core::fairness::ConnectionTable;

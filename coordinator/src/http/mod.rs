@@ -8,21 +8,24 @@
 mod connections;
 mod console;
 pub mod extract;
+mod limits;
 mod listener;
 mod mcp;
 mod middleware;
 mod ndjson;
 mod openapi;
+mod origin;
 mod problem;
 mod response_body;
+mod revocation;
 pub mod routes;
 mod state;
 mod swagger_ui;
 
+pub use limits::Admission;
 pub use listener::{HttpListener, ServeTimeouts, serve, serve_while};
-pub use middleware::admission::Admission;
-pub use middleware::origin::OriginPolicy;
 pub use openapi::openapi;
+pub use origin::OriginPolicy;
 pub use routes::starting::startup_router;
 pub use state::{AppComponents, AppState};
 

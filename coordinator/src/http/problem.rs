@@ -5,12 +5,11 @@
 //! request ID, logs the causes once, and writes the document. Causes go only to the log, so a 5xx
 //! response never exposes their SQL, PostgreSQL messages or host names.
 
-use super::response_body;
 use crate::routing::error::RequestError;
 use atoll_core::catalog::CommandRejection;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_raft::{MembershipError, ProposeError};
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use std::any::Any;
 use std::error::Error;
@@ -167,22 +166,8 @@ impl IntoResponse for ApiError {
     }
 }
 
-fn status_code(problem: &Problem) -> StatusCode {
+pub(super) fn status_code(problem: &Problem) -> StatusCode {
     StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
-}
-
-/// Renders `problem` as an `application/problem+json` response.
-pub(super) fn to_response(problem: &Problem) -> Response {
-    let status = status_code(problem);
-    let body = serde_json::to_vec(problem).unwrap_or_default();
-    let content_type = (header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
-    let mut response = (status, [content_type], ()).into_response();
-    response_body::set_body(&mut response, body.into());
-
-    if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
-        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-    }
-    response
 }
 
 /// Returns a generic problem for an error response that a layer produced without an `ApiError`.

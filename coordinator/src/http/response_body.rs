@@ -1,11 +1,11 @@
 //! Response bodies that count against the memory budget until the client has received them.
 
 use crate::fairness::memory::{self, MemoryError, Reservation};
-use crate::http::problem::{ApiError, ApiResult};
+use crate::http::problem::{ApiError, ApiResult, status_code};
 use crate::routing::error::RequestError;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use axum::body::{Body, Bytes};
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use serde::Serialize;
@@ -59,6 +59,20 @@ pub(super) fn json_response(value: &impl Serialize, over_budget: OverBudget) -> 
     let mut response = ([(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], ()).into_response();
     set_chunks(&mut response, writer.chunks);
     Ok(response)
+}
+
+/// Renders `problem` as an `application/problem+json` response.
+pub(super) fn problem_response(problem: &Problem) -> Response {
+    let status = status_code(problem);
+    let body = serde_json::to_vec(problem).unwrap_or_default();
+    let content_type = (header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+    let mut response = (status, [content_type], ()).into_response();
+    set_body(&mut response, body.into());
+
+    if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+    }
+    response
 }
 
 /// Sets a body that already exists, and counts it even beyond the key's share.

@@ -1,7 +1,7 @@
 //! The state that all handlers of the public API share.
 
-use super::middleware::admission::Admission;
-use super::middleware::origin::OriginPolicy;
+use super::limits::Admission;
+use super::origin::OriginPolicy;
 use crate::agents::AgentStatusCache;
 use crate::config::RequestLimits;
 use crate::control::diagnostics::Diagnostics;

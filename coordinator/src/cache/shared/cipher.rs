@@ -6,7 +6,6 @@
 //! encrypted with ChaCha20-Poly1305 (RFC 8439). Each cache key has its own encryption key, so the
 //! random nonces need to be unique only among the values of one cache key.
 
-use super::CacheKey;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -14,6 +13,9 @@ use ring::hmac;
 
 /// Prefix of all Redis keys. The bare prefix is the key with which new connections are tested.
 pub(super) const KEY_PREFIX: &str = "atoll:";
+
+/// The SHA-256 digest that identifies a cached value.
+pub type CacheKey = [u8; 32];
 
 /// The root key, shared by the coordinators of one cluster that run the same version.
 pub struct CacheCipher(hmac::Key);

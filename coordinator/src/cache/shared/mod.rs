@@ -20,7 +20,7 @@ mod connector;
 use crate::telemetry::Metrics;
 use atoll_core::consistency::ClockReading;
 use atoll_proto::error_chain;
-pub use cipher::CacheCipher;
+pub use cipher::{CacheCipher, CacheKey};
 use connection::Connection;
 pub use connector::RedisConnector;
 use connector::with_timeout;
@@ -30,9 +30,6 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-
-/// The SHA-256 digest that identifies a cached value.
-pub type CacheKey = [u8; 32];
 
 /// Size limit for a value. A larger one would block other operations on the single connection.
 pub const MAX_VALUE_BYTES: usize = 256 * 1024;

@@ -4,9 +4,9 @@
 
 use super::request_options::{caller, client_timeout, default_timeout};
 use crate::fairness::memory::{self, MemoryError, Reservation};
-use crate::http::middleware::revocation::wait_until_revoked;
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::response_body::{OverBudget, json_response};
+use crate::http::revocation::wait_until_revoked;
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::routing::json_input;

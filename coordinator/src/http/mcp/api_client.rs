@@ -2,7 +2,6 @@
 
 use crate::auth::ApiCaller;
 use crate::fairness::memory::{self, MemoryError, Reservation};
-use crate::http::middleware::admission::McpSubRequest;
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::write::json_size::estimate_value_bytes;
@@ -33,6 +32,11 @@ const SMALL_RESPONSE_BYTES: usize = 16 * 1024;
 
 /// The outcome of a tool, or of one of its steps.
 pub(super) type ToolResult<T> = Result<T, Box<Problem>>;
+
+/// A request extension that marks an MCP tool's request to the API. The MCP request has already
+/// been counted against the rate limit, and holds a request permit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct McpSubRequest;
 
 /// A client of the public API for one tool call.
 pub(super) struct ApiClient<'a> {

@@ -12,6 +12,8 @@ mod arguments;
 mod results;
 mod tools;
 
+pub(super) use api_client::McpSubRequest;
+
 use super::extract::json::JsonBody;
 use super::problem::ApiResult;
 use super::response_body;
@@ -41,12 +43,11 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use std::pin::pin;
 use std::sync::Arc;
+use tools::ERROR_TAIL_CHARS;
 
 /// The endpoint's path.
 pub(super) const MCP_PATH: &str = "/mcp";
 
-/// The length of the end of a long parse error that is returned to the caller.
-const ERROR_TAIL_CHARS: usize = 400;
 /// `serde_json` parses the string under this key as JSON, with a new recursion limit.
 const EMBEDDED_JSON_KEY: &str = "$serde_json::private::RawValue";
 

@@ -1,6 +1,5 @@
 //! The tools' definitions, and the translation of each call to a request of the public API.
 
-use super::ERROR_TAIL_CHARS;
 use super::api_client::{ApiClient, ToolResult};
 use super::arguments::{
     KeysArguments, ListArguments, ListNamespacesArguments, NoArguments, SearchArguments, SearchMode, StoreArguments,
@@ -20,6 +19,9 @@ use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+/// The length of the end of a long parse error that is returned to the caller.
+pub(super) const ERROR_TAIL_CHARS: usize = 400;
 
 /// Smaller than the API's default, because the page goes into a language model's context.
 const DEFAULT_PAGE_ENTRIES: u32 = 20;

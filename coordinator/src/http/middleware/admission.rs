@@ -2,16 +2,14 @@
 //! requests, the streams and the memory. A rejected request gets status 429.
 
 use crate::auth::ApiCaller;
-use crate::config::RequestLimits;
-use crate::fairness::memory::MemoryBudget;
-use crate::fairness::{QuotaPermit, RateLimiters, SharedQuota};
+use crate::fairness::QuotaPermit;
 use crate::http::connections::ConnectionSlot;
+use crate::http::limits::Rejection;
+use crate::http::mcp::McpSubRequest;
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::telemetry::Metrics;
-use atoll_proto::api::api_key::RateLimit;
-use atoll_proto::api::problem::{Problem, ProblemCode};
 use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
@@ -19,55 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const TIMEOUT_HEADER: &str = "x-timeout-ms";
-
-/// The limited resources that requests to the public API share.
-pub struct Admission {
-    rate_limiters: RateLimiters,
-    /// The concurrent non-streaming requests.
-    requests: SharedQuota,
-    /// The concurrent imports, exports, backups and restores.
-    streams: SharedQuota,
-    pub(super) memory: MemoryBudget,
-}
-
-/// A request extension that marks an MCP tool's request to the API. The MCP request has already
-/// been counted against the rate limit, and holds a request permit.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct McpSubRequest;
-
-/// The limit because of which a request was rejected or a connection was closed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Rejection {
-    #[error("the API key has exceeded its rate limit of {0}; retry in 1 s, and send fewer requests")]
-    RateLimit(RateLimit),
-    #[error("too many requests are in progress, in total or with this API key; retry shortly")]
-    Requests,
-    #[error("too many imports and exports are in progress, in total or with this API key; retry when one has finished")]
-    Streams,
-    #[error("requests hold too much memory")]
-    Memory,
-    #[error("too many connections are open")]
-    Connections,
-    #[error("too many requests are queued for the workers")]
-    Workers,
-}
-
-impl Admission {
-    pub fn new(limits: &RequestLimits) -> Self {
-        Self {
-            rate_limiters: RateLimiters::new(limits.default_rate_limit()),
-            requests: SharedQuota::new(limits.concurrency),
-            streams: SharedQuota::new(limits.streams),
-            memory: MemoryBudget::new(limits.memory_bytes.max(limits.body_bytes.saturating_mul(2))),
-        }
-    }
-
-    /// Reserves a slot for an import, export, backup or restore. Fails at once if the current
-    /// request's key has used up its share.
-    pub(crate) fn stream_permit(&self) -> ApiResult<QuotaPermit> {
-        self.streams.try_acquire().ok_or_else(|| Rejection::Streams.into())
-    }
-}
 
 /// Charges the request's connection to the caller's key.
 pub(super) fn claim_connection(request: &Request, caller: &ApiCaller) {
@@ -131,30 +80,4 @@ pub(super) fn count_rejection(metrics: &Metrics, response: &Response) {
     let memory_error = cause.and_then(|cause| cause.downcast_ref::<RequestError>()?.memory_error());
     let fallback = if memory_error.is_some() { Rejection::Memory } else { Rejection::Workers };
     rejection.unwrap_or(fallback).count(metrics);
-}
-
-impl Rejection {
-    pub(crate) fn to_problem(self) -> Problem {
-        let is_rate_limit = matches!(self, Self::RateLimit(_));
-        let code = if is_rate_limit { ProblemCode::RateLimited } else { ProblemCode::Overloaded };
-        Problem::new(code, self.to_string())
-    }
-
-    pub(crate) fn count(self, metrics: &Metrics) {
-        let reason = match self {
-            Self::RateLimit(_) => "rate_limit",
-            Self::Requests => "requests",
-            Self::Streams => "streams",
-            Self::Memory => "memory",
-            Self::Connections => "connections",
-            Self::Workers => "workers",
-        };
-        metrics.rejections.with_label_values(&[reason]).inc();
-    }
-}
-
-impl From<Rejection> for ApiError {
-    fn from(rejection: Rejection) -> Self {
-        Self { problem: Box::new(rejection.to_problem()), cause: Some(Arc::new(rejection)) }
-    }
 }

@@ -6,15 +6,14 @@
 pub(crate) mod admission;
 pub(crate) mod audit;
 mod decompression;
-pub(crate) mod origin;
 mod permissions;
-pub(crate) mod revocation;
 mod unread_body;
 
 use super::extract::session_token;
 use super::extract::uri::reject_ignored_input;
 use super::mcp::MCP_PATH;
-use super::problem::{ApiError, ApiResult, problem_for_status, to_response};
+use super::problem::{ApiError, ApiResult, problem_for_status};
+use super::response_body::problem_response;
 use super::state::AppState;
 use crate::auth::{ApiCaller, AuthError, authorize, check_anonymous_access};
 use crate::fairness;
@@ -371,7 +370,7 @@ fn render_problem(
     problem.traceparent = identity.traceparent.clone();
 
     log(&problem, method, cause.map(|cause| error_chain(&*cause)));
-    let mut response = to_response(&problem);
+    let mut response = problem_response(&problem);
     if let Some(allow) = allow {
         response.headers_mut().insert(header::ALLOW, allow);
     }

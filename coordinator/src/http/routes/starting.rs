@@ -4,7 +4,7 @@
 use super::service;
 use crate::control::archive::RestoreDriver;
 use crate::http::extract::json::Json;
-use crate::http::problem;
+use crate::http::response_body;
 use atoll_proto::api::admin::ReadinessResponse;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use axum::Router;
@@ -34,5 +34,5 @@ async fn not_ready(State(restore): State<RestoreDriver>) -> Response {
 
 async fn not_joined(State(restore): State<RestoreDriver>) -> Response {
     let reason = if restore.progress().is_some() { RESTORING_REASON } else { NOT_JOINED_REASON };
-    problem::to_response(&Problem::new(ProblemCode::NoLeader, reason))
+    response_body::problem_response(&Problem::new(ProblemCode::NoLeader, reason))
 }
