@@ -2,7 +2,7 @@
 //! tools read the file, so its format must stay stable.
 
 use super::directory::{ClusterDirectory, write_file};
-use super::ports::postmaster_pid;
+use super::process::postmaster_pid;
 use super::supervisor::Supervisor;
 use super::topology::{Topology, coordinator_name, worker_name};
 use crate::output::error::CommandError;

@@ -9,6 +9,7 @@ mod configuration;
 mod directory;
 mod embedder;
 mod ports;
+mod probe;
 mod process;
 mod progress;
 mod restore;
@@ -33,7 +34,7 @@ use secrecy::SecretString;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
-use supervisor::{ProcessExit, Supervisor};
+use supervisor::{Supervisor, report_exit};
 use tokio::process::Command;
 use topology::{DEFAULT_PORT, MAX_BASE_PORT, MAX_COORDINATORS, MAX_WORKERS, TlsDirectory, Topology, TopologyFlags};
 
@@ -407,17 +408,6 @@ fn update_cluster_file(cluster: &DevCluster, supervisor: &Supervisor, cluster_fi
         && was_saved
     {
         print_stderr(format_args!("{}; retrying until the write succeeds", CommandError::from_chain(&error)));
-    }
-}
-
-fn report_exit(exit: &ProcessExit) {
-    let ProcessExit { name, description, restart_delay, is_removed } = exit;
-    match restart_delay {
-        Some(delay) => print_stderr(format_args!("{name} {description}; restarting in {:.1} s", delay.as_secs_f64())),
-        None if *is_removed => print_stderr(format_args!(
-            "{name} {description}; not restarting because it is no longer a cluster member (see its log)"
-        )),
-        None => print_stderr(format_args!("{name} {description}; not restarting (--no-restart)")),
     }
 }
 

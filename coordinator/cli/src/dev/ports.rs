@@ -2,7 +2,7 @@
 //! have exited. Processes are identified by their command lines in `/proc`.
 
 use super::directory::ClusterDirectory;
-use super::process::STOP_TIMEOUT;
+use super::process::{STOP_TIMEOUT, is_postmaster_of, postmaster_pid};
 use super::topology::{Topology, coordinator_name, worker_name};
 use crate::output::error::CommandError;
 use crate::output::print_stderr;
@@ -55,23 +55,6 @@ pub(super) async fn wait_until_free(
 
 fn has_procfs() -> bool {
     Path::new("/proc/self/cmdline").exists()
-}
-
-/// Reads the PID from the data directory's `postmaster.pid`. The PID may be stale.
-pub(super) fn postmaster_pid(data_dir: &Path) -> Option<u32> {
-    let text = std::fs::read_to_string(data_dir.join("postmaster.pid")).ok()?;
-    text.lines().next()?.trim().parse().ok()
-}
-
-/// Returns whether `pid` is a live process that was started with `-D data_dir`, as the agent starts
-/// PostgreSQL. This guards against PID reuse.
-///
-/// Any user can read a process's command line, and a zombie's command line is empty.
-pub(super) fn is_postmaster_of(pid: u32, data_dir: &Path) -> bool {
-    let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let mut arguments = cmdline.split(|byte| *byte == 0);
-    let data_dir = data_dir.as_os_str().as_encoded_bytes();
-    arguments.any(|argument| argument == b"-D") && arguments.next() == Some(data_dir)
 }
 
 /// Returns each of the cluster's ports that cannot be bound, with the name of its intended user.

@@ -1,11 +1,11 @@
 //! `atoll dev --archive` and `--restore-to`: checks the options, and follows the restore until the
 //! first coordinator has restored the catalog.
 
+use super::DevCluster;
 use super::directory::ClusterDirectory;
-use super::startup::{POLL_INTERVAL, fetch};
-use super::supervisor::Supervisor;
+use super::probe::{POLL_INTERVAL, fetch};
+use super::supervisor::{Supervisor, report_exit};
 use super::topology::{Topology, coordinator_name};
-use super::{DevCluster, report_exit};
 use crate::commands::admin::archive::{ARCHIVE_PATH, format_restore};
 use crate::output::error::CommandError;
 use crate::output::print_stderr;

@@ -3,13 +3,14 @@
 
 use super::DevCluster;
 use super::cluster_file::ClusterFile;
+use super::probe::{POLL_INTERVAL, fetch, probe};
 use super::progress::{self, StallReporter};
 use super::restore;
-use super::supervisor::Supervisor;
+use super::supervisor::{Supervisor, report_exit};
 use super::topology::{coordinator_name, worker_name};
 use crate::output::error::CommandError;
 use crate::output::print_stderr;
-use atoll_client::{Client, Method, Response, StatusCode};
+use atoll_client::{Client, StatusCode};
 use atoll_proto::api::admin::ReadinessResponse;
 use atoll_proto::api::collection::{CollectionList, CollectionState};
 use atoll_proto::internal::agent::{AgentStatus, STATUS_PATH};
@@ -18,7 +19,6 @@ use atoll_raft::{HEALTH_PATH, PeerHealth};
 use futures::future::{join, join_all};
 use indicatif::ProgressBar;
 use secrecy::SecretString;
-use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -30,9 +30,6 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time that a restarted cluster waits for its remaining PostgreSQL servers once it is otherwise
 /// ready. The wait is bounded because the primary of a removed group never starts again.
 const POSTGRES_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for one status request to a coordinator or an agent.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Startup fails once a process has exited this many times.
 const MAX_STARTUP_EXITS: u32 = 5;
 
@@ -215,7 +212,7 @@ impl StartupWaiter<'_> {
 
         tokio::select! {
             exit = self.supervisor.next_exit() => {
-                self.spinner.suspend(|| super::report_exit(&exit));
+                self.spinner.suspend(|| report_exit(&exit));
                 if exit.is_removed && self.coordinators.len() > 1 {
                     self.coordinators.retain(|number| coordinator_name(*number) != exit.name);
                     return Ok(());
@@ -257,16 +254,6 @@ fn format_reasons(names_by_reason: &BTreeMap<String, Vec<String>>, coordinator_c
         if names.len() == coordinator_count { reason.clone() } else { format!("{}: {reason}", names.join(", ")) }
     });
     parts.collect::<Vec<_>>().join("; ")
-}
-
-/// Sends a `GET` request. Returns the response, whatever its status, or `None` if none arrives.
-async fn probe(client: &Client, path: &str) -> Option<Response> {
-    tokio::time::timeout(PROBE_TIMEOUT, client.request(Method::GET, path).send_unchecked()).await.ok()?.ok()
-}
-
-/// Returns the JSON body of a successful `GET` request, or `None` after any failure.
-pub(super) async fn fetch<T: DeserializeOwned>(client: &Client, path: &str) -> Option<T> {
-    probe(client, path).await.filter(|response| response.status.is_success())?.json().ok()
 }
 
 async fn is_healthy(coordinator: &Client) -> bool {

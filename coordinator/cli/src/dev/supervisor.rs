@@ -3,6 +3,7 @@
 
 use super::process::{ProcessSpec, ShutdownTokens};
 use crate::output::error::EXIT_REMOVED;
+use crate::output::print_stderr;
 use atoll_common::backoff::Backoff;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -162,6 +163,17 @@ async fn supervise(
                 return;
             }
         }
+    }
+}
+
+pub(super) fn report_exit(exit: &ProcessExit) {
+    let ProcessExit { name, description, restart_delay, is_removed } = exit;
+    match restart_delay {
+        Some(delay) => print_stderr(format_args!("{name} {description}; restarting in {:.1} s", delay.as_secs_f64())),
+        None if *is_removed => print_stderr(format_args!(
+            "{name} {description}; not restarting because it is no longer a cluster member (see its log)"
+        )),
+        None => print_stderr(format_args!("{name} {description}; not restarting (--no-restart)")),
     }
 }
 

@@ -1,7 +1,8 @@
 //! Reads CSV and TSV files that have a header row. An empty cell is null, and all others are text.
 
+use super::field::to_cell;
 use super::reader::{ImportInputError, UTF8_BOM, explain_early_end};
-use super::table::{Cells, Defect, Record, Schema, TabularInput, to_cell};
+use super::table::{Cells, Defect, Record, Schema, TabularInput};
 use csv::{ByteRecord, ReaderBuilder};
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};

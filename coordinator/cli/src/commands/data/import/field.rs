@@ -1,9 +1,9 @@
 //! The fields of an entry, and the conversion of cells to their JSON form.
 
-use super::table::to_cell;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
+use serde::Serialize;
 use serde_json::value::RawValue;
 
 /// A field of an entry.
@@ -120,6 +120,11 @@ fn parse_time(text: &str) -> Option<Timestamp> {
 
     let without_offset = text.parse::<DateTime>().ok()?;
     Offset::UTC.to_timestamp(without_offset).ok()
+}
+
+/// Serializes a value that has only string keys.
+pub(super) fn to_cell(value: &(impl Serialize + ?Sized)) -> Box<RawValue> {
+    serde_json::value::to_raw_value(value).expect("a value with only string keys serializes")
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Maps a source's columns to the fields of an entry.
 
-use super::field::{EntryField, infer_type, to_text};
-use super::table::{Cells, Defect, Record, Schema, to_cell};
+use super::field::{EntryField, infer_type, to_cell, to_text};
+use super::table::{Cells, Defect, Record, Schema};
 use atoll_proto::Namespace;
 use atoll_proto::types::exact_number;
 use atoll_proto::types::json::PlainJson;

@@ -1,7 +1,8 @@
 //! Reads a Parquet file row by row.
 
+use super::field::to_cell;
 use super::reader::ImportInputError;
-use super::table::{Cells, Record, Schema, TabularInput, to_cell};
+use super::table::{Cells, Record, Schema, TabularInput};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;

@@ -1,8 +1,9 @@
 //! Counts an import's rows, and records the rejected ones.
 
+use super::field::to_cell;
 use super::format_rejection;
 use super::source::{Row, is_regular_file};
-use super::table::{Cells, to_cell};
+use super::table::Cells;
 use crate::output::error::CommandError;
 use crate::output::{pluralize, print_stderr, to_single_line};
 use atoll_coordinator::write::check_import_line;

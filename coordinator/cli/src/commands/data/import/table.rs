@@ -1,8 +1,7 @@
 //! The common form of all sources whose columns are mapped to entries, and JSON Lines in that form.
 
-use super::field::EntryField;
+use super::field::{EntryField, to_cell};
 use super::reader::{ImportInputError, ImportReader};
-use serde::Serialize;
 use serde_json::value::RawValue;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
@@ -67,11 +66,6 @@ impl Record {
             }
         }
     }
-}
-
-/// Serializes a value that has only string keys.
-pub(super) fn to_cell(value: &(impl Serialize + ?Sized)) -> Box<RawValue> {
-    serde_json::value::to_raw_value(value).expect("a value with only string keys serializes")
 }
 
 /// Reads JSON Lines with arbitrary fields. The columns are those of the first rows.
