@@ -4,7 +4,7 @@
 //! tested row by row in the attribute column, and only on the rows that could be hits. So are the stored
 //! strings. The cost thus depends on the searched namespaces, and not on their neighbours in the segment.
 
-use crate::codes::BLOCK_ROWS;
+use crate::codes::{BLOCK_ROWS, rows_of};
 use crate::storage::dictionary::{STEPS_PER_LOOKUP, find_terms, for_each_term, terms_before};
 use crate::storage::{ColumnReader, InvertedIndex, OrdinalReader, SegmentFile, StorageError};
 use crate::substrings::StringBatch;
@@ -374,15 +374,4 @@ fn select_rows(
 #[inline(always)]
 pub(crate) fn end_of_rows(block: usize, mask: u32) -> usize {
     (block + 1) * BLOCK_ROWS - mask.leading_zeros() as usize
-}
-
-/// Iterates over the numbers of the rows whose bits are set in a block's `mask`.
-#[inline(always)]
-pub(crate) fn rows_of(block: usize, mut mask: u32) -> impl Iterator<Item = usize> {
-    std::iter::from_fn(move || {
-        let lane = (mask != 0).then(|| mask.trailing_zeros() as usize)?;
-        mask &= mask - 1;
-
-        Some(block * BLOCK_ROWS + lane)
-    })
 }

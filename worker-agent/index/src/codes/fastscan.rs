@@ -171,6 +171,17 @@ fn look_up<S: Simd>(simd: S, column: &SignColumn, low_table: &[u8; 16], high_tab
     low_table.swizzle_dyn_within_blocks(signs & 15) + high_table.swizzle_dyn_within_blocks(signs >> 4)
 }
 
+/// Iterates over the numbers of the rows whose bits are set in a block's `mask`.
+#[inline(always)]
+pub(crate) fn rows_of(block: usize, mut mask: u32) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let lane = (mask != 0).then(|| mask.trailing_zeros() as usize)?;
+        mask &= mask - 1;
+
+        Some(block * BLOCK_ROWS + lane)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -20,7 +20,7 @@ mod rotation;
 mod vector;
 
 pub(crate) use estimator::{Estimate, Estimator};
-pub(crate) use fastscan::{BLOCK_ROWS, Block, StoredBlock};
+pub(crate) use fastscan::{BLOCK_ROWS, Block, StoredBlock, rows_of};
 pub use quantizer::Quantizer;
 pub(crate) use quantizer::{Calibration, EncodedVector, RowFactors, SavedQuantizer};
 pub(crate) use vector::prepare_vector;

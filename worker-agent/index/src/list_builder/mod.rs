@@ -6,8 +6,7 @@
 mod clustering;
 mod rows;
 
-use crate::codes::{EncodedVector, Quantizer};
-use crate::filter::rows_of;
+use crate::codes::{EncodedVector, Quantizer, rows_of};
 use crate::lists::{Header, InvertedLists, ListBacklog, Observation};
 use crate::search::{Search, SearchError};
 use crate::storage::{ListFile, ListReader, ListWriter, StorageError, Store, TableIndex};

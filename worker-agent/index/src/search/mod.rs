@@ -3,6 +3,9 @@
 mod collector;
 mod probe;
 mod segment_scan;
+mod stats;
+
+pub use stats::ScanStats;
 
 use crate::codes::{Estimator, VectorError, prepare_vector};
 use crate::lists::{DEEP_NEIGHBOURS, InvertedLists, Observation};
@@ -14,7 +17,6 @@ use fearless_simd::{Level, Simd, dispatch};
 use probe::Prober;
 use segment_scan::SegmentScan;
 use std::collections::VecDeque;
-use std::ops::AddAssign;
 use std::rc::Rc;
 
 /// The width of the error bounds in an observation. Wider ones would cost much more, and hardly change it.
@@ -71,17 +73,6 @@ pub struct SearchResult {
     pub stats: Vec<ScanStats>,
     /// The segments' rows in the scope, including deleted ones.
     pub scope_rows: usize,
-}
-
-/// Row counts of a search's stages.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ScanStats {
-    /// The 1-bit codes that were covered, or the query terms' postings of live rows in the scope. The codes of the
-    /// inverted lists are divided among the scans by their rows.
-    pub scanned: usize,
-    /// Rows whose 4-bit code was read, or whose full BM25 score was computed.
-    pub refined: usize,
-    pub probed_lists: usize,
 }
 
 /// A scan failed. The search must be discarded.
@@ -316,14 +307,5 @@ impl SearchResult {
         self.stats.iter().for_each(|stats| total += *stats);
 
         total
-    }
-}
-
-/// The scans of a search share their lists, so those are counted once.
-impl AddAssign for ScanStats {
-    fn add_assign(&mut self, other: Self) {
-        self.scanned += other.scanned;
-        self.refined += other.refined;
-        self.probed_lists = self.probed_lists.max(other.probed_lists);
     }
 }

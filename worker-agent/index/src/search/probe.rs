@@ -10,8 +10,7 @@
 
 use super::collector::Collector;
 use super::segment_scan::SegmentScan;
-use crate::codes::Estimator;
-use crate::filter::rows_of;
+use crate::codes::{Estimator, rows_of};
 use crate::lists::{Fit, InvertedLists, ListRanking};
 use crate::storage::{ListReader, StorageError};
 use fearless_simd::{Level, Simd, dispatch};

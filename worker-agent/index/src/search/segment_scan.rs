@@ -1,9 +1,9 @@
 //! Offers the selected rows of one segment to a collector.
 
-use super::ScanStats;
 use super::collector::{Collector, Hit, Location};
-use crate::codes::{BLOCK_ROWS, Estimator};
-use crate::filter::{RowFilter, end_of_rows, rows_of};
+use super::stats::ScanStats;
+use crate::codes::{BLOCK_ROWS, Estimator, rows_of};
+use crate::filter::{RowFilter, end_of_rows};
 use crate::selection::Selection;
 use crate::storage::{CodeReader, Segment, StorageError};
 use fearless_simd::{Level, Simd, dispatch};

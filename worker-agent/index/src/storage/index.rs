@@ -1,5 +1,6 @@
 //! The index of one table.
 
+use super::segment::IndexSize;
 use super::{FileId, IdSet, NewRow, Row, RowId, Segment, StorageError, Store};
 use crate::codes::Quantizer;
 use crate::selection::Selection;
@@ -26,19 +27,6 @@ pub struct TableIndex {
     pub(super) buffer: Vec<Arc<Row>>,
     /// The file that holds this state of the index. The clones of the same state share it.
     pub(super) saved_as: Arc<Mutex<Option<FileId>>>,
-}
-
-/// The size of an index. The row counts omit deleted rows, and the byte counts include them.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct IndexSize {
-    /// The rows that have a vector or text.
-    pub rows: u64,
-    pub vector_rows: u64,
-    pub text_rows: u64,
-    /// The size of the segment files and of the buffer.
-    pub bytes: u64,
-    /// The part of `bytes` that holds vectors.
-    pub vector_bytes: u64,
 }
 
 impl TableIndex {
@@ -179,19 +167,5 @@ impl TableIndex {
             }
         }
         Ok(())
-    }
-}
-
-impl Add for IndexSize {
-    type Output = Self;
-
-    fn add(self, other: Self) -> Self {
-        Self {
-            rows: self.rows + other.rows,
-            vector_rows: self.vector_rows + other.vector_rows,
-            text_rows: self.text_rows + other.text_rows,
-            bytes: self.bytes + other.bytes,
-            vector_bytes: self.vector_bytes + other.vector_bytes,
-        }
     }
 }

@@ -2,11 +2,10 @@
 
 use super::inverted::InvertedIndex;
 use super::segment_file::{SegmentFile, SourceRow};
-use super::{IndexSize, Row, RowId, StorageError, Store};
-use crate::codes::BLOCK_ROWS;
-use crate::filter::rows_of;
+use super::{Row, RowId, StorageError, Store};
+use crate::codes::{BLOCK_ROWS, rows_of};
 use crate::selection::Selection;
-use std::ops::Range;
+use std::ops::{Add, Range};
 use std::sync::Arc;
 
 /// Rows in ID order. A clone shares the file, and later deletes do not affect it.
@@ -127,4 +126,31 @@ fn range_mask(block: usize, rows: &Range<usize>) -> u32 {
     let after = (first + BLOCK_ROWS).saturating_sub(rows.end);
 
     (u32::MAX << before) & (u32::MAX >> after)
+}
+
+/// The size of an index. The row counts omit deleted rows, and the byte counts include them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct IndexSize {
+    /// The rows that have a vector or text.
+    pub rows: u64,
+    pub vector_rows: u64,
+    pub text_rows: u64,
+    /// The size of the segment files and of the buffer.
+    pub bytes: u64,
+    /// The part of `bytes` that holds vectors.
+    pub vector_bytes: u64,
+}
+
+impl Add for IndexSize {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            rows: self.rows + other.rows,
+            vector_rows: self.vector_rows + other.vector_rows,
+            text_rows: self.text_rows + other.text_rows,
+            bytes: self.bytes + other.bytes,
+            vector_bytes: self.vector_bytes + other.vector_bytes,
+        }
+    }
 }
