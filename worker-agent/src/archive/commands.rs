@@ -6,7 +6,7 @@
 use super::backups::preceding_backup;
 use super::state::{ArchiveState, BackupKind};
 use super::{ArchiveError, Archiver, sql};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::Lsn;
 use atoll_proto::api::archive::RestorePointId;

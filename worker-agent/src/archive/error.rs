@@ -1,6 +1,6 @@
 //! The errors of archiving, base backups and restore points.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::server::account::AccountError;
 use crate::server::init::InitError;
 use crate::server::pgbackrest::PgBackRestError;

@@ -1,6 +1,6 @@
 //! The statements of archiving and restore points.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::postgres::types::PgLsn;
 use crate::schema::sql::move_records::COPY_COMMENT_PREFIX;

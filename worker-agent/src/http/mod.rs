@@ -11,7 +11,7 @@ use crate::archive::{ArchiveError, Archiver};
 use crate::config::machine::MachineResources;
 use crate::indexes::segments::{ScanError, Scanner};
 use crate::moves::{MoveCommandError, MoveExecutor};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::replication::{GroupMember, MemberError};
 use crate::schema::DriftMonitor;
 use crate::schema::access::AccessReconciler;

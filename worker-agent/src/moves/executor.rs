@@ -15,7 +15,7 @@ use crate::moves::sql;
 use crate::moves::sql::connection_pair::ConnectionPair;
 use crate::moves::sql::fence::WriteFence;
 use crate::moves::sql::routed::RoutedCopier;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::apply::{ApplyPauseGuard, SchemaApplier};
 use crate::server::idle_connection::IdleConnection;

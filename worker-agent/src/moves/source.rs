@@ -13,7 +13,7 @@ use crate::moves::sql;
 use crate::moves::sql::fence::WriteFence;
 use crate::moves::sql::routed::markers;
 use crate::moves::sql::{checksum, copies, publication, schemas};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::move_slots;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::foreign_objects;

@@ -17,7 +17,7 @@ use crate::moves::sql::subscription::SubscriptionStatus;
 use crate::moves::sql::{
     NO_TIMEOUT, STATEMENT_TIMEOUT, checksum, copies, prewarm, routed, schemas, subscription, subscription_log,
 };
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::build_session;
 use atoll_common::failpoint;

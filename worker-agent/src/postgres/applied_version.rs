@@ -6,7 +6,8 @@
 //! restart.
 
 use crate::postgres::bigint::{from_bigint, to_bigint};
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::CatalogVersion;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Reads PostgreSQL's count of pages with invalid checksums.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::server_issue::IssueKind;
 use jiff::Timestamp;

@@ -1,6 +1,6 @@
 //! Streams rows from one session's `COPY TO STDOUT` into another session's `COPY FROM STDIN`.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use bytes::Bytes;
 use futures::{SinkExt, TryStreamExt};

@@ -5,7 +5,7 @@
 //! attempts. The attempts end early if an old transaction holds the lock, because such a wait would
 //! delay all other schema changes, and probably fail.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_common::backoff::Backoff;
 use atoll_proto::internal::agent::COORDINATOR_ROLE;

@@ -8,6 +8,7 @@ pub(crate) mod bigint;
 pub mod checksums;
 pub mod connect;
 pub(crate) mod copy_pipe;
+pub mod error;
 pub mod lock_retry;
 pub mod move_slots;
 pub(crate) mod parameter;

@@ -1,7 +1,7 @@
 //! Measures and drops the logical replication slots of shard moves.
 
 use crate::postgres::bigint::from_bigint;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::MoveId;
 use atoll_proto::internal::moves::replication_name;

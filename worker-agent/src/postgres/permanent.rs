@@ -1,6 +1,6 @@
 //! Separates the errors that a retry cannot fix from those that it may fix.
 
-use super::connect::PgError;
+use super::error::PgError;
 
 /// The SQLSTATE classes whose errors recur until a definition, a privilege or the data changes:
 /// unsupported features, invalid data, violated constraints, dependent objects, access rules and

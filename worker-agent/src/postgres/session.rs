@@ -3,7 +3,7 @@
 //! The server's `statement_timeout` is not enough: a hung server, or a network that drops packets,
 //! never returns an error.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::parameter::TypedParameter;
 use std::time::Duration;
 use tokio::task::AbortHandle;

@@ -1,7 +1,7 @@
 //! Reads a primary's WAL positions. Coordinators use the visible LSN to validate cached results, and
 //! the flush position to detect a restored server.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::{Lsn, error_chain};
 use tokio_postgres::types::PgLsn;

@@ -5,7 +5,7 @@
 //! `ALTER SYSTEM`. Replay that is paused or stalled is reported as an issue.
 
 use crate::postgres::checksums;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::replication::replica::ReplicaServer;
 use crate::server::settings::effective::{OverriddenSetting, ReplayState};

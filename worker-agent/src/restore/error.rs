@@ -1,6 +1,6 @@
 //! The errors of a restore. The coordinator shows them to the operator.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::server::account::AccountError;
 use crate::server::init::InitError;
 use crate::server::install::find::FindInstallError;

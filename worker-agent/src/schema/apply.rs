@@ -15,7 +15,7 @@ pub use super::apply_error::ApplyError;
 use super::blocked::{TableFailure, blocked_collections, created_through};
 use super::execute::{ExecutionOutcome, STATEMENT_TIMEOUT, execute_plans};
 use crate::postgres::applied_version::{self, AppliedVersionRow};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::plan::{ProvisionPlan, SchemaPlan, SchemaStep, plan};
 use crate::schema::sql::existing::ExistingSchemas;

@@ -1,6 +1,6 @@
 //! The reasons why a desired state was not applied.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::state::catalog_store::OutdatedCatalog;
 use atoll_proto::CatalogVersion;
 

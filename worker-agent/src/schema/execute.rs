@@ -1,6 +1,7 @@
 //! Executes the steps of a provisioning plan.
 
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use crate::schema::blocked::TableFailure;
 use crate::schema::plan::SchemaPlan;
 use crate::schema::sql::provision;

@@ -3,7 +3,7 @@
 //! It runs periodically and apart from applying the desired state, because its duration is
 //! unbounded.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::schema::apply::SchemaApplier;
 use crate::schema::sql::expired_rows::{self, ExpiryCursors};
 use crate::state::index_version::IndexDefinition;

@@ -8,7 +8,8 @@
 
 use crate::config::secret::Secret;
 use crate::postgres::Row;
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::server::init::REPLICA_ROLE;
 use crate::server::install::version::is_newer;

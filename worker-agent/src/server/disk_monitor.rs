@@ -6,7 +6,8 @@
 //! no table lock and waits for no standby, so only the disk can delay it. A standby cannot commit, so
 //! it counts as stalled if the suspicion persists.
 
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::state::issues::IssueSource;
 use crate::state::worker::WorkerContext;

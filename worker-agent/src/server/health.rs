@@ -2,7 +2,7 @@
 //! polls it once per second. Other tasks read the result from the worker's shared server state.
 
 use crate::config::secret::{Secret, SecretError};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::postgres::{applied_version, wal_position};
 use crate::server::endpoints::{EndpointSelector, NoPrimaryError};

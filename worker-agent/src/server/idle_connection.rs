@@ -3,7 +3,7 @@
 //! A new connection costs a backend process, cold caches and SCRAM hashing. That is more than most
 //! of the queries that the agent runs every few seconds or on each catalog change.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::state::worker::{ServerState, WorkerContext};
 use std::time::Duration;

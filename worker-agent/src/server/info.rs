@@ -1,6 +1,6 @@
 //! Reads a server's version, settings and capabilities, for validation and registration.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::state::identity::WorkerIdentity;
 use crate::state::server_info::ServerInfo;

@@ -10,7 +10,7 @@ mod query_load;
 pub mod row_counts;
 pub mod table_locks;
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::move_slots;
 use crate::schema::expiry::served_schemas;
 use crate::schema::sql::orphans;

@@ -2,7 +2,7 @@
 //! and writes per second. Standbys measure it too, because they serve searches.
 
 use crate::postgres::bigint::from_bigint;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::state::status::StatusStore;
 use std::collections::{BTreeMap, HashMap};

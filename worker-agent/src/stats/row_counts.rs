@@ -7,7 +7,7 @@
 
 use crate::postgres::Row;
 use crate::postgres::bigint::from_bigint;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::parameter::TypedParameter;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;

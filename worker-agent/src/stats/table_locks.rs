@@ -1,6 +1,6 @@
 //! Finds the sessions whose locks block statements on Atoll's tables, for `atoll doctor`.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::state::worker::WorkerContext;
 use atoll_proto::error_chain;
 use atoll_proto::internal::server_issue::{IssueKind, ServerIssue, TableLock};

@@ -3,7 +3,7 @@
 use super::planner::{HnswPlan, HnswStep};
 use crate::indexes::sql::hnsw_ddl;
 use crate::indexes::sql::progress::CreateIndexProgress;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::{build_session, ddl};
 use crate::state::worker::WorkerContext;

@@ -7,7 +7,7 @@ use super::job::{HnswJob, PlannedTable, TableId};
 use super::planner::{HnswStep, plan};
 use crate::config::machine::MachineResources;
 use crate::indexes::sql::progress::CreateIndexProgress;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::schema::sql::build_session;
 use crate::schema::sql::existing::ExistingSchemas;
 use crate::server::idle_connection::IdleConnection;

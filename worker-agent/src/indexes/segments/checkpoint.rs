@@ -16,7 +16,7 @@ use super::change_feed::{ChangeFeed, Marker};
 use super::context::EpochContext;
 use super::manifest::{Checkpoint, Manifest, SavedTable};
 use super::update::run_blocking;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::state::index_registry::TableHandle;
 use crate::state::index_version::IndexVersion;
 use crate::state::issues::IssueSource;

@@ -3,7 +3,7 @@
 
 use super::change_feed::{Change, RowBatch, RowStream, TableReader};
 use super::context::{EpochContext, IndexedTable};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::state::index_version::IndexVersion;
 use atoll_common::failpoint;
 use atoll_index::{IdSet, Merge, MergedSegment, NewRow, StorageError, Store};

@@ -1,7 +1,7 @@
 //! The statements that create an `hnsw` or `vchordrq` index.
 
 use crate::indexes::hnsw::{HnswParams, IndexDefinition, IndexMethod};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::ddl::type_name;

@@ -1,7 +1,7 @@
 //! Reads the progress of index builds from `pg_stat_progress_create_index`.
 
 use crate::postgres::Row;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::api::index_build::BlockingTransaction;
 use std::collections::HashMap;

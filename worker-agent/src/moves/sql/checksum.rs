@@ -15,7 +15,7 @@ use super::fence::{cancel_maintenance, lock_shard};
 use super::routed::markers;
 use super::{NO_TIMEOUT, STATEMENT_TIMEOUT, connect, copies, is_routed, last_marker, source_schemas, write_marker};
 use crate::postgres::bigint::from_bigint;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::ddl::type_name;

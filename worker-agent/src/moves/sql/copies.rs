@@ -5,7 +5,7 @@
 use super::fence::cancel_maintenance;
 use super::{discard, throttle};
 use crate::postgres::bigint::from_bigint;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::ddl;

@@ -5,7 +5,7 @@
 //! shard can move again. The rows are not truncated, because the object could pass that on: to a
 //! subscriber, or to a materialized view at its next refresh.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::ddl::COMMENT_PREFIX;

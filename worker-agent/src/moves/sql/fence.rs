@@ -6,7 +6,7 @@
 
 use super::connection_pair::ConnectionPair;
 use super::{schemas, source_schemas, source_tables, write_marker};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::state::worker::WorkerContext;
 use atoll_proto::CatalogVersion;

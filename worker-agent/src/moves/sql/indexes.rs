@@ -10,7 +10,7 @@ use super::fence::cancel_maintenance;
 use crate::indexes::hnsw::{HnswParams, IndexDefinition, IndexMethod, IndexName};
 use crate::indexes::sql::hnsw_ddl;
 use crate::postgres::bigint::from_bigint;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::{build_session, ddl};

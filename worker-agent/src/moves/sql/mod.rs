@@ -24,7 +24,8 @@ pub mod subscription_log;
 mod throttle;
 
 use crate::postgres::bigint::{from_bigint, to_bigint};
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::agent::{DesiredCollection, IDEMPOTENCY_TABLE};

@@ -5,7 +5,7 @@
 //! ones will.
 
 use super::indexes::CopyIndexPlan;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::agent::DesiredCollection;

@@ -5,7 +5,7 @@
 
 use super::fence::cancel_maintenance;
 use super::{create_marker_table, drop_marker_table, is_routed, routed, source_schemas, source_tables};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::move_slots::drop_slots;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;

@@ -11,7 +11,7 @@
 
 use super::{copies, is_routed, source_schemas};
 use crate::postgres::bigint::{from_bigint, to_bigint};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::move_records::schema_exists;
 use atoll_proto::CatalogVersion;

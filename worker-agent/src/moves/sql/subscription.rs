@@ -6,7 +6,7 @@
 use super::{copies, create_marker_table, drop_marker_table, throttle};
 use crate::config::secret::Secret;
 use crate::postgres::bigint::from_bigint;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::conninfo_value;
 use crate::postgres::session::PgSession;
 use atoll_common::failpoint;

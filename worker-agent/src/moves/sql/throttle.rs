@@ -4,7 +4,7 @@
 //! received exceed the rate. The trigger sleeps only during COPY, because streamed changes must
 //! keep up with the source. It is dropped before the indexes are built.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::moves::MoveSpec;

@@ -23,7 +23,8 @@ pub use status::{ServerObservation, StandbyProgress};
 
 use crate::config::secret::{Secret, SecretError};
 use crate::indexes::segments::change_feed;
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use crate::postgres::move_slots;
 use crate::postgres::session::PgSession;
 use crate::server::account::ServerAccount;

@@ -5,7 +5,7 @@
 
 use super::{QUERY_TIMEOUT, ReplicaError, ReplicaServer, settings};
 use crate::postgres::Row;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::postgres::types::PgLsn;
 use crate::server::init;

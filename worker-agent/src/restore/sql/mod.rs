@@ -4,7 +4,7 @@ use super::RestoreError;
 use crate::config::secret::Secret;
 use crate::moves::sql::discard;
 use crate::postgres::bigint::from_bigint;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::catalog_copy;
 use crate::schema::sql::foreign_objects::stale_schema;

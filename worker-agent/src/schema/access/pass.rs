@@ -2,7 +2,7 @@
 
 use super::plan::{ActualRole, GROUP_ROLE, plan_table};
 use super::sql::{roles, tables};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::server_issue::IssueKind;
 use atoll_proto::internal::sql_access::{SqlAccessAck, SqlLogin};

@@ -5,7 +5,7 @@
 
 use super::pass::{self, Logins, PassOutcome};
 use crate::postgres::applied_version;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::schema::apply::SchemaApplier;
 use crate::schema::expiry::served_schemas;
 use crate::server::idle_connection::IdleConnection;

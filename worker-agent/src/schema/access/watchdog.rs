@@ -4,7 +4,8 @@
 //! a drop or `VACUUM`. The rules are in `sql/sessions.sql`. They also apply on managed standbys.
 
 use super::sql::roles;
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;
 use atoll_proto::error_chain;

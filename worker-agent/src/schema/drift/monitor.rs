@@ -5,7 +5,7 @@
 
 use super::compare::{DriftRemedy, SchemaDrift, compare};
 use crate::postgres::checksums;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::schema::apply::SchemaApplier;
 use crate::schema::plan;
 use crate::schema::sql::definitions;

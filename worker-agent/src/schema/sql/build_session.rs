@@ -1,6 +1,6 @@
 //! Locks and session settings for building and dropping indexes.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 

@@ -2,7 +2,7 @@
 //! it stays with the data if only the agent's files are restored.
 
 use crate::postgres::bigint::{from_bigint, to_bigint};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::CatalogVersion;
 use atoll_proto::internal::catalog_copy::CatalogCopy;

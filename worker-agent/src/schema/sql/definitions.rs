@@ -1,7 +1,7 @@
 //! Reads the actual definitions of Atoll's tables from PostgreSQL's catalogs, and executes the
 //! repairs that the drift check selects.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::lock_retry;
 use crate::postgres::lock_retry::CancelPolicy;
 use crate::postgres::quoting::qualified;

@@ -1,7 +1,7 @@
 //! Lists the shard and reference schemas that exist on the server, with their tables and vector
 //! indexes.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::ddl::parse_collection_id;
 use atoll_proto::CollectionId;

@@ -4,7 +4,7 @@
 //! A move does not copy them, so they keep their shard from moving. If they appear during a move,
 //! the move keeps them in a *stale schema* instead of dropping them with its old copy.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::agent::{DesiredState, IDEMPOTENCY_TABLE, shard_schema};
 use atoll_proto::internal::server_issue::{IssueKind, PinnedShard};

@@ -5,7 +5,7 @@
 //! source by renaming it.
 
 use crate::postgres::bigint::{from_bigint, to_bigint};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::agent::DesiredState;

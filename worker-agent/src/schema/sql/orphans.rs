@@ -6,7 +6,7 @@
 
 use super::move_records::COPY_COMMENT_PREFIX;
 use crate::postgres::bigint::from_bigint;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::MoveId;
 use atoll_proto::internal::agent::{DesiredState, EMPTIED_COMMENT, IDEMPOTENCY_TABLE};

@@ -1,6 +1,6 @@
 //! Executes the steps of a schema plan.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::lock_retry;
 use crate::postgres::lock_retry::CancelPolicy;
 use crate::postgres::quoting::qualified;

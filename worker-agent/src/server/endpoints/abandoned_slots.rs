@@ -5,7 +5,8 @@
 
 use super::probe::STATEMENT_TIMEOUT;
 use crate::config::Endpoint;
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use atoll_proto::error_chain;
 
 /// Drops the inactive move slots on `standby`. Does nothing if the server has been promoted since it

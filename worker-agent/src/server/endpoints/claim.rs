@@ -2,7 +2,7 @@
 //! Replication copies it to every standby, so it identifies the worker's servers when the system
 //! identifier is unreadable.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 
 /// Returns the UID of the worker that owns the database, or `None` if the database is unclaimed.

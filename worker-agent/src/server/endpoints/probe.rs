@@ -1,7 +1,8 @@
 //! Probes one endpoint for its identity and for whether it accepts writes.
 
 use super::claim;
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::server::info;
 use std::time::Duration;

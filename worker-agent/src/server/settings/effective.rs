@@ -1,7 +1,7 @@
 //! Reads the effective settings and the replay state from a running server.
 
 use super::required::RequiredSetting;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::server_issue::{IssueKind, STANDBYS_CHECKSUM_SETTING, STANDBYS_CHECKSUM_SQL};
 

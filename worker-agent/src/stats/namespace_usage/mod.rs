@@ -6,7 +6,7 @@
 mod ledger;
 mod sql;
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::state::worker::{ServerState, WorkerContext};
 use atoll_common::{FailureStreak, log_failure};

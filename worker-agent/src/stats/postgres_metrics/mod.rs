@@ -11,7 +11,7 @@ mod statements;
 
 use crate::config::machine::disk_space;
 use crate::postgres::Row;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;
 use crate::stats::query_load::QueryLoadMeter;

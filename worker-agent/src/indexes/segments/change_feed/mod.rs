@@ -17,7 +17,8 @@ pub(super) use reader::{TableFile, TableReader};
 pub(super) use rows::{Change, RowBatch, RowStream};
 
 use crate::postgres::Statement;
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::postgres::types::{PgLsn, ToSql};

@@ -4,7 +4,8 @@
 //! pool opens more, so that the other tables keep up.
 
 use super::reader::TableReader;
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use atoll_proto::internal::index::Epoch;
 use parking_lot::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};

@@ -3,7 +3,8 @@
 use super::rows::{self, Embedding, RowStream};
 use super::{TableInfo, open_session, to_sql_parameters};
 use crate::postgres::Statement;
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::postgres::types::ToSql;
 use crate::state::index_version::{IndexDefinition, Tracking};

@@ -2,7 +2,7 @@
 
 use super::RESPONSE_TIMEOUT;
 use crate::postgres::Row;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::types::{FromSql, Type};
 use crate::state::index_version::IndexDefinition;
 use atoll_proto::internal::index::{Attributes, FilterableRow, INDEXED_METADATA_SQL};

@@ -2,8 +2,8 @@
 
 use super::failed;
 use super::markers::Marker;
-use crate::postgres::connect::PgError;
 use crate::postgres::copy_pipe::pipe;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::table_spec::TableSpec;

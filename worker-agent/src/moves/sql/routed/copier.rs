@@ -4,7 +4,7 @@ use super::batch::{BatchCopier, RowKey, SourceTable};
 use super::readers::SourceReaders;
 use super::{blocked, failed, markers, progress};
 use crate::moves::sql::copies;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::state::worker::WorkerContext;
 use atoll_common::failpoint;

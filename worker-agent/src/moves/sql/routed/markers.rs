@@ -8,7 +8,7 @@ use super::{blocked, failed, sentinel};
 use crate::moves::sql::checksum::BEGIN_SNAPSHOT;
 use crate::moves::sql::{is_routed, publication, source_tables};
 use crate::postgres::bigint::{from_bigint, to_bigint};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::move_records::RESHARDING_LOCK_KEYS;

@@ -25,7 +25,7 @@ pub mod sentinel;
 
 pub use copier::RoutedCopier;
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 
 /// Returns an error that a retry may fix.
 fn blocked(reason: String) -> PgError {

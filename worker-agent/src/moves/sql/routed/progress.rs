@@ -7,7 +7,7 @@ use super::batch::RowKey;
 use super::markers::Marker;
 use super::{failed, sentinel};
 use crate::postgres::bigint::{from_bigint, to_bigint};
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use atoll_proto::GroupId;

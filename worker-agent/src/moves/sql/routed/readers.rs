@@ -4,7 +4,8 @@
 use super::{blocked, failed};
 use crate::config::secret::Secret;
 use crate::moves::sql::{SESSION_OPTIONS, STATEMENT_TIMEOUT, application_name};
-use crate::postgres::connect::{ConnectOptions, PgError};
+use crate::postgres::connect::ConnectOptions;
+use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;

@@ -5,7 +5,7 @@
 //! job copies an ephemeral collection. A server that is on both sides has one sentinel.
 
 use super::failed;
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use atoll_proto::Durability;

@@ -1,6 +1,6 @@
 //! Creates, revokes and drops the logins' roles, and terminates their sessions.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::lock_retry::{self, CancelPolicy};
 use crate::postgres::parameter::TypedParameter;
 use crate::postgres::session::PgSession;

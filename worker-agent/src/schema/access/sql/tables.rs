@@ -1,6 +1,6 @@
 //! Reads and changes the SQL logins' privileges on the collections' tables.
 
-use crate::postgres::connect::PgError;
+use crate::postgres::error::PgError;
 use crate::postgres::lock_retry::{self, CancelPolicy};
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
