@@ -8,7 +8,7 @@ use super::wal::{ArchiveQueue, WalSegment, history_file_name, inherited_segments
 use super::{ArchiveError, Archiver, STATEMENT_TIMEOUT, gap, sql};
 use crate::postgres::applied_version::wait_for_standbys;
 use crate::postgres::session::PgSession;
-use crate::server::init::file_error;
+use crate::server::data_files::file_error;
 use crate::server::pgbackrest::shell_word;
 use crate::server::settings::conf::quote_conf_value;
 use atoll_common::fs::write_atomically_with;

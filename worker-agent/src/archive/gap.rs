@@ -5,7 +5,7 @@
 
 use super::state::BackupKind;
 use super::{ArchiveError, Archiver};
-use crate::server::init::{file_error, remove_file};
+use crate::server::data_files::{file_error, remove_file};
 use atoll_common::fs::write_atomically;
 
 /// Records that WAL up to now may be missing from the archive.

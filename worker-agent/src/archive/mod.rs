@@ -87,7 +87,7 @@ impl Archiver {
 
         // A new or restored data directory must not archive to its predecessor's stanza.
         if worker.membership().is_none() {
-            crate::server::init::remove_file(&layout.archive_settings_file())?;
+            crate::server::data_files::remove_file(&layout.archive_settings_file())?;
         }
 
         Ok(Some(Arc::new(Self {

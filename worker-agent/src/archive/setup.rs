@@ -5,7 +5,7 @@ use crate::config::AgentConfig;
 use crate::config::archive::ArchiveSection;
 use crate::config::secret::random_hex;
 use crate::server::account::ServerAccount;
-use crate::server::init::remove_tree;
+use crate::server::data_files::remove_tree;
 use crate::server::layout::ServerLayout;
 use crate::server::pgbackrest::PgBackRest;
 use atoll_proto::internal::archive::StanzaListing;

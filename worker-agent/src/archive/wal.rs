@@ -1,6 +1,6 @@
 //! WAL file names, timeline histories, and PostgreSQL's queue of files to archive.
 
-use crate::server::init::{InitError, file_error};
+use crate::server::data_files::{InitError, file_error};
 use atoll_proto::Lsn;
 use std::collections::BTreeSet;
 use std::fmt;

@@ -4,7 +4,7 @@
 
 use super::persisted::PersistedMemberState;
 use crate::replication::replica::{ReplicaError, ReplicaServer};
-use crate::server::init;
+use crate::server::data_files;
 use atoll_proto::WorkerId;
 use atoll_proto::internal::replication::RestoreNonce;
 use std::io;
@@ -16,7 +16,7 @@ pub(super) fn read(replica: &ReplicaServer) -> Result<Option<RestoreNonce>, Repl
     match std::fs::read(&path) {
         Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(init::file_error(&path)(error).into()),
+        Err(error) => Err(data_files::file_error(&path)(error).into()),
     }
 }
 

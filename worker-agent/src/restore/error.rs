@@ -2,7 +2,7 @@
 
 use crate::postgres::error::PgError;
 use crate::server::account::AccountError;
-use crate::server::init::InitError;
+use crate::server::data_files::InitError;
 use crate::server::install::find::FindInstallError;
 use crate::server::pgbackrest::PgBackRestError;
 use crate::state::identity::IdentityError;

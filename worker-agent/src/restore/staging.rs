@@ -11,13 +11,15 @@ use crate::config::secret::Secret;
 use crate::postgres::connect::ConnectOptions;
 use crate::postgres::session::PgSession;
 use crate::server::account::ServerAccount;
-use crate::server::init::{self, InitError, OWNER_ROLE, file_error};
+use crate::server::data_files::{InitError, file_error};
 use crate::server::install::find::PostgresInstall;
 use crate::server::layout::ServerLayout;
 use crate::server::process::Postmaster;
+use crate::server::roles::OWNER_ROLE;
 use crate::server::settings::conf::ServerSettings;
 use crate::server::settings::files;
 use crate::server::stale_processes;
+use crate::server::{data_files, init};
 use atoll_common::PostgresTls;
 use atoll_common::fs::write_atomically;
 use atoll_proto::internal::restore::{RecoveredData, Recovery, RecoveryJob, RecoveryState, RecoveryTarget};
@@ -123,8 +125,8 @@ impl StagingArea {
     /// Deletes the staging directory, if it exists. Its processes must be stopped.
     pub(super) fn remove(&self) -> Result<(), InitError> {
         // The record must not outlive any part of the data.
-        init::remove_file(&self.record_file())?;
-        init::remove_tree(&self.worker.restore_dir())
+        data_files::remove_file(&self.record_file())?;
+        data_files::remove_tree(&self.worker.restore_dir())
     }
 
     /// Replaces the staging directory with one whose data directory is empty.
@@ -132,7 +134,7 @@ impl StagingArea {
         self.remove()?;
         create_dir(&self.worker.restore_dir(), 0o755)?;
         create_dir(self.data_dir(), 0o700)?;
-        init::set_owner(self.account(), self.data_dir())
+        data_files::set_owner(self.account(), self.data_dir())
     }
 
     /// Replaces the original server's configuration in a restored base backup, and requests archive
@@ -141,7 +143,7 @@ impl StagingArea {
         let staged = &self.staged;
         let postgres = &config.postgres;
         for path in [staged.standby_signal(), staged.replica_settings_file(), staged.restore_nonce_file()] {
-            init::remove_file(&path)?;
+            data_files::remove_file(&path)?;
         }
 
         let machine = MachineResources::detect().shared_by(postgres.servers_on_machine);
@@ -163,8 +165,8 @@ impl StagingArea {
     pub(super) fn start_server(&mut self, install: &PostgresInstall, extra: Vec<String>) -> Result<(), RestoreError> {
         let sockets = self.socket_dir()?;
         create_dir(&sockets, 0o700)?;
-        init::set_owner(self.account(), &sockets)?;
-        init::remove_file(&self.staged.start_log())?;
+        data_files::set_owner(self.account(), &sockets)?;
+        data_files::remove_file(&self.staged.start_log())?;
 
         let mut settings = extra;
         settings.extend(SERVER_SETTINGS.map(str::to_owned));
@@ -236,7 +238,7 @@ impl StagingArea {
     /// Makes the staged data directory that of a new worker. The server must be stopped.
     pub(super) fn move_into_place(&self, identity_file: &Path, owner_password: &Secret) -> Result<(), RestoreError> {
         for name in [ALLOWED_FILE, REQUESTED_FILE] {
-            init::remove_file(&self.data_dir().join(name))?;
+            data_files::remove_file(&self.data_dir().join(name))?;
         }
         Ok(init::install_data_dir(&self.worker, identity_file, self.data_dir(), owner_password)?)
     }
@@ -253,7 +255,7 @@ impl StagingArea {
     fn write_file(&self, name: &str, contents: &[u8]) -> Result<(), InitError> {
         let path = self.data_dir().join(name);
         write_atomically(&path, contents, 0o600).map_err(file_error(&path))?;
-        init::set_owner(self.account(), &path)
+        data_files::set_owner(self.account(), &path)
     }
 }
 

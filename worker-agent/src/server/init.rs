@@ -3,74 +3,23 @@
 //! `initdb` runs in a staging directory that is renamed into place when it is complete, so a crash
 //! never leaves a partially initialized cluster.
 
-use crate::config::secret::{Secret, SecretError, random_hex};
-use crate::server::account::{AccountError, ServerAccount};
+use crate::config::secret::{Secret, random_hex};
+use crate::server::account::ServerAccount;
+use crate::server::data_files::{
+    InitError, append_line, create_dir_with_mode, file_error, remove_file, remove_tree, set_owner,
+};
+use crate::server::install::environment::clean_environment;
 use crate::server::install::find::PostgresInstall;
 use crate::server::layout::{ServerLayout, UNUSED_MARKER_NAME};
-use crate::server::settings::conf::ServerSettings;
+use crate::server::roles::OWNER_ROLE;
+use crate::server::settings::conf::{INCLUDE_ATOLL_CONF, ServerSettings};
 use crate::state::lock_file::try_lock_file;
 use atoll_common::fs::{rename_durably, write_atomically};
-use rustix::fs::{Mode, OFlags};
 use std::fs::{File, Permissions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
-
-/// The managed server's superuser. Only the agent uses it.
-pub const OWNER_ROLE: &str = "atoll_owner";
-/// The role that standbys connect as. It can stream WAL and read the server's files, which base
-/// backups and `pg_rewind` require.
-pub const REPLICA_ROLE: &str = "atoll_replica";
-
-const MAX_REMOVE_ATTEMPTS: u32 = 50;
-const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(100);
-pub(super) const INCLUDE_ATOLL_CONF: &str = "include 'atoll.conf'";
-
-/// The data directory could not be created or used.
-#[derive(Debug, thiserror::Error)]
-pub enum InitError {
-    #[error("failed to read, create or write {}", path.display())]
-    File { path: PathBuf, source: io::Error },
-    /// PostgreSQL's operating system user cannot access the directory.
-    #[error("the data directory is not usable")]
-    Account {
-        #[from]
-        source: AccountError,
-    },
-    #[error("{} is not empty and is not a PostgreSQL data directory: choose an empty directory", path.display())]
-    NotEmpty { path: PathBuf },
-    /// The path is a symbolic link whose target holds no cluster, possibly because a volume is not
-    /// mounted.
-    #[error("{} is a symbolic link to a location without PostgreSQL data: mount the volume that holds the data, \
-         or remove the link", path.display())]
-    SymlinkWithoutData { path: PathBuf },
-    /// The staging directory cannot be renamed onto a mount point.
-    #[error(
-        "{} is a mount point and cannot be the data directory: mount the volume at the parent directory, or \
-         use a subdirectory", path.display()
-    )]
-    MountPoint { path: PathBuf },
-    #[error("another agent is already using {}", path.display())]
-    Locked { path: PathBuf },
-    #[error(
-        "{} was initialized by PostgreSQL {data_version}, and PostgreSQL {binary_version} cannot read it",
-        path.display()
-    )]
-    VersionMismatch { path: PathBuf, data_version: u32, binary_version: u32 },
-    /// The superuser's password file is missing or invalid.
-    #[error("failed to read the password of role `{OWNER_ROLE}`")]
-    Secret {
-        #[from]
-        source: SecretError,
-    },
-    #[error("initdb failed: {details}")]
-    Initdb {
-        /// The exit status and standard error.
-        details: String,
-    },
-}
 
 /// Locks the data directory until the returned file is dropped. Without the lock, two agents would
 /// start and stop the same server against each other.
@@ -199,15 +148,6 @@ pub(crate) fn install_data_dir(
     rename_durably(staged, layout.data_dir()).map_err(file_error(layout.data_dir()))
 }
 
-/// Appends a line to a configuration file. Symbolic links are not followed, because the agent may
-/// run as root and the directory belongs to PostgreSQL's user.
-pub(super) fn append_line(path: &Path, line: &str) -> io::Result<()> {
-    let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let mut file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
-    writeln!(file, "\n{line}")?;
-    file.sync_all()
-}
-
 /// Renames the password, group state and identity files of a previous data directory, which the new
 /// worker must not inherit. They are not deleted, because the previous data may be on a volume that
 /// is not mounted yet.
@@ -331,65 +271,6 @@ pub(crate) fn write_settings(
     // written.
     let passfile = layout.passfile();
     if passfile.exists() { set_owner(account, &passfile) } else { Ok(()) }
-}
-
-/// Isolates a PostgreSQL binary from the agent's environment: removes the `PG*` variables, sets the
-/// C locale, and uses `/` as the home and working directory.
-pub(crate) fn clean_environment(command: &mut Command) {
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("PG") {
-            command.env_remove(name);
-        }
-    }
-
-    // As a logical replication subscriber, PostgreSQL looks for a client certificate in `$HOME`. It
-    // may have no access to the agent user's home directory.
-    command.env("LC_ALL", "C").env("HOME", "/").current_dir("/");
-}
-
-/// Creates a directory with `mode`, regardless of the umask. Fails if it exists.
-pub(crate) fn create_dir_with_mode(path: &Path, mode: u32) -> Result<(), InitError> {
-    std::fs::create_dir(path).map_err(file_error(path))?;
-    std::fs::set_permissions(path, Permissions::from_mode(mode)).map_err(file_error(path))
-}
-
-/// Makes `account` the owner of `path`. Does nothing if PostgreSQL runs as the agent's user.
-pub(crate) fn set_owner(account: Option<&ServerAccount>, path: &Path) -> Result<(), InitError> {
-    match account {
-        Some(account) => account.chown(path).map_err(file_error(path)),
-        None => Ok(()),
-    }
-}
-
-/// Removes a directory recursively, if it exists. Retries for about 5 s while another process
-/// creates files in it.
-pub(crate) fn remove_tree(path: &Path) -> Result<(), InitError> {
-    let mut attempts_left = MAX_REMOVE_ATTEMPTS;
-    loop {
-        attempts_left -= 1;
-        match std::fs::remove_dir_all(path) {
-            Ok(()) => return Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            // Another process is still creating files in the directory.
-            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty && attempts_left > 0 => {
-                std::thread::sleep(REMOVE_RETRY_DELAY);
-            }
-            Err(error) => return Err(file_error(path)(error)),
-        }
-    }
-}
-
-pub(crate) fn remove_file(path: &Path) -> Result<(), InitError> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error(path)(error)),
-        Ok(()) | Err(_) => Ok(()),
-    }
-}
-
-/// Returns a `map_err` closure that attaches `path` to an I/O error.
-pub(crate) fn file_error(path: &Path) -> impl FnOnce(io::Error) -> InitError {
-    let path = path.to_owned();
-    move |source| InitError::File { path, source }
 }
 
 #[cfg(test)]

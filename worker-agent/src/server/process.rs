@@ -1,10 +1,9 @@
 //! Starts, adopts, signals and stops the postmaster of a managed server.
 
 use crate::server::account::ServerAccount;
-use crate::server::init::clean_environment;
+use crate::server::install::environment::clean_environment;
 use crate::server::install::find::PostgresInstall;
 use crate::server::layout::ServerLayout;
-use crate::server::stale_processes;
 use rustix::process::{Pid, Signal};
 use std::ffi::OsStr;
 use std::fs::OpenOptions;
@@ -14,6 +13,9 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+/// PostgreSQL ignores a `postmaster.pid` that holds the PID in this variable. The variable is meant
+/// for wrappers such as `pg_ctl`.
+const IGNORED_PID_ENV: &str = "PG_GRANDPARENT_PID";
 /// Polling interval for an adopted postmaster, which is not a child process and cannot be waited
 /// for.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -53,7 +55,7 @@ impl Postmaster {
         command.args(settings.iter().flat_map(|setting| ["-c", setting]));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         clean_environment(&mut command);
-        stale_processes::ignore_stale_pid(layout, &mut command);
+        ignore_stale_pid(layout, &mut command);
         if let Some(account) = account {
             account.apply_to(&mut command);
         }
@@ -207,6 +209,14 @@ fn is_postmaster_of(pid: u32, data_dir: &Path) -> bool {
     let process_data_dir = Path::new(OsStr::from_bytes(process_data_dir));
     process_data_dir == data_dir
         || matches!((process_data_dir.canonicalize(), data_dir.canonicalize()), (Ok(a), Ok(b)) if a == b)
+}
+
+/// Lets `command`, a PostgreSQL binary, start even though `postmaster.pid` still holds the PID of a
+/// dead server.
+pub(crate) fn ignore_stale_pid(layout: &ServerLayout, command: &mut std::process::Command) {
+    if let Some(pid) = Postmaster::find_stale_pid(layout) {
+        command.env(IGNORED_PID_ENV, pid.to_string());
+    }
 }
 
 #[cfg(test)]

@@ -7,15 +7,14 @@
 //!   keep writing to the next server's files.
 //! - *The PID in `postmaster.pid`.* PostgreSQL assumes a running server while any process of its
 //!   user has that PID, including a zombie or a process that reused it, which is common in
-//!   containers. The next server is made to ignore the PID. It still checks the shared memory.
+//!   containers. `process::ignore_stale_pid` makes the next server ignore the PID. The server
+//!   still checks the shared memory.
 
 use crate::server::layout::ServerLayout;
-use crate::server::process::Postmaster;
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// The time that leftover processes get to exit on their own.
@@ -23,9 +22,6 @@ const EXIT_GRACE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A process that survives SIGKILL for this long is blocked on disk I/O.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// PostgreSQL ignores a `postmaster.pid` that holds the PID in this variable. The variable is meant
-/// for wrappers such as `pg_ctl`.
-const IGNORED_PID_ENV: &str = "PG_GRANDPARENT_PID";
 
 /// Waits briefly for the processes that still use the data directory, then kills them. Call this
 /// only when the postmaster is dead. Does nothing on systems without `/proc`.
@@ -59,14 +55,6 @@ async fn wait_for_exit(timeout: Duration, layout: &ServerLayout) -> Vec<Pid> {
             return remaining;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Lets `command`, a PostgreSQL binary, start even though `postmaster.pid` still holds the PID of a
-/// dead server.
-pub(crate) fn ignore_stale_pid(layout: &ServerLayout, command: &mut Command) {
-    if let Some(pid) = Postmaster::find_stale_pid(layout) {
-        command.env(IGNORED_PID_ENV, pid.to_string());
     }
 }
 
@@ -109,7 +97,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use std::os::unix::fs::symlink;
-    use std::process::Child;
+    use std::process::{Child, Command};
 
     /// Spawns a shell with the process name `name`, a working directory, and a `--pgdata` argument.
     fn spawn_fake(name: &str, directory: &Path, pgdata: &Path) -> Child {

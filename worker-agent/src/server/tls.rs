@@ -2,7 +2,7 @@
 //! copies next to the data directory.
 
 use crate::server::account::ServerAccount;
-use crate::server::init::clean_environment;
+use crate::server::install::environment::clean_environment;
 use crate::server::install::find::PostgresInstall;
 use crate::server::layout::ServerLayout;
 use crate::server::process::Postmaster;
@@ -16,8 +16,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// File names of the copies.
-const CERTIFICATE_FILE: &str = "server.crt";
-const KEY_FILE: &str = "server.key";
+pub(super) const CERTIFICATE_FILE: &str = "server.crt";
+pub(super) const KEY_FILE: &str = "server.key";
 const CA_FILE: &str = "ca.crt";
 
 /// The certificate that the server presents, and the CAs that it trusts when it connects to another
@@ -122,19 +122,6 @@ impl ServerTls {
         }
         Err(ServerTlsError::Unsupported { bin: install.bin.clone() })
     }
-}
-
-/// Returns the `postgresql.conf` lines that enable TLS with the files in `directory`.
-pub(crate) fn conf_lines(directory: &Path) -> String {
-    let quoted = |name| super::settings::conf::quote_conf_value(&directory.join(name).to_string_lossy());
-    format!(
-        "ssl = on\n\
-         ssl_min_protocol_version = 'TLSv1.2'\n\
-         ssl_cert_file = {}\n\
-         ssl_key_file = {}\n",
-        quoted(CERTIFICATE_FILE),
-        quoted(KEY_FILE)
-    )
 }
 
 fn copy_error(path: &Path) -> impl FnOnce(io::Error) -> ServerTlsError {

@@ -3,8 +3,8 @@
 
 use crate::config::machine::disk_space;
 use crate::postgres::session::PgSession;
-use crate::server::init;
-use crate::server::init::InitError;
+use crate::server::data_files;
+use crate::server::data_files::InitError;
 use crate::server::layout::ServerLayout;
 use std::path::Path;
 
@@ -45,14 +45,14 @@ fn fits(backup_bytes: u64, free_bytes: u64) -> bool {
 /// binaries' major version, and to run PostgreSQL as the data directory's Unix owner.
 fn clear_data_dir(layout: &ServerLayout) -> Result<(), InitError> {
     let directory = layout.data_dir();
-    for entry in std::fs::read_dir(directory).map_err(init::file_error(directory))? {
-        let entry = entry.map_err(init::file_error(directory))?;
+    for entry in std::fs::read_dir(directory).map_err(data_files::file_error(directory))? {
+        let entry = entry.map_err(data_files::file_error(directory))?;
         let path = entry.path();
         // `file_type` does not follow symlinks, so a link's target is left alone.
-        if entry.file_type().map_err(init::file_error(&path))?.is_dir() {
-            init::remove_tree(&path)?;
+        if entry.file_type().map_err(data_files::file_error(&path))?.is_dir() {
+            data_files::remove_tree(&path)?;
         } else if path != layout.version_file() {
-            init::remove_file(&path)?;
+            data_files::remove_file(&path)?;
         }
     }
 

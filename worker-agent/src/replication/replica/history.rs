@@ -16,7 +16,7 @@ use crate::config::secret::Secret;
 use crate::postgres::connect::ConnectOptions;
 use crate::postgres::session::PgSession;
 use crate::postgres::types::PgLsn;
-use crate::server::init;
+use crate::server::data_files;
 use atoll_proto::Lsn;
 use atoll_proto::internal::agent::PostgresAddress;
 use atoll_proto::internal::replication::{PostgresState, WalCompatibility};
@@ -111,7 +111,7 @@ impl ReplicaServer {
     /// Reads the newest timeline history file. Timeline 1 has none.
     fn read_history(&self) -> Result<TimelineHistory, ReplicaError> {
         let wal_dir = self.layout.data_dir().join("pg_wal");
-        let entries = std::fs::read_dir(&wal_dir).map_err(init::file_error(&wal_dir))?;
+        let entries = std::fs::read_dir(&wal_dir).map_err(data_files::file_error(&wal_dir))?;
         let names = entries.flatten().map(|entry| entry.file_name());
         let parse_timeline =
             |name: std::ffi::OsString| i32::from_str_radix(name.to_str()?.strip_suffix(".history")?, 16).ok();
@@ -120,7 +120,7 @@ impl ReplicaServer {
         };
 
         let file = wal_dir.join(format!("{timeline:08X}.history"));
-        let text = std::fs::read_to_string(&file).map_err(init::file_error(&file))?;
+        let text = std::fs::read_to_string(&file).map_err(data_files::file_error(&file))?;
         Ok(TimelineHistory { timeline, switch_points: parse_history(&text) })
     }
 

@@ -4,7 +4,7 @@
 //! primary with another identifier has none of the local writes.
 
 use super::{ReplicaError, ReplicaServer};
-use crate::server::init;
+use crate::server::data_files;
 use atoll_proto::internal::agent::PostgresAddress;
 use std::fs::File;
 use std::io::Read;
@@ -17,10 +17,10 @@ impl ReplicaServer {
             return Ok(());
         }
 
-        init::remove_file(&marker)?;
+        data_files::remove_file(&marker)?;
 
         let data_dir = self.layout.data_dir();
-        File::open(data_dir).and_then(|directory| directory.sync_all()).map_err(init::file_error(data_dir))?;
+        File::open(data_dir).and_then(|directory| directory.sync_all()).map_err(data_files::file_error(data_dir))?;
         Ok(())
     }
 

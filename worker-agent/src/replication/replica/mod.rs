@@ -28,13 +28,14 @@ use crate::postgres::error::PgError;
 use crate::postgres::move_slots;
 use crate::postgres::session::PgSession;
 use crate::server::account::ServerAccount;
-use crate::server::init::{InitError, OWNER_ROLE, REPLICA_ROLE};
+use crate::server::data_files::InitError;
 use crate::server::install::find::PostgresInstall;
 use crate::server::layout::ServerLayout;
 use crate::server::process::Postmaster;
+use crate::server::roles::{OWNER_ROLE, REPLICA_ROLE};
 use crate::server::run_state::RunControl;
 use crate::server::settings::conf::ServerSettings;
-use crate::server::{bootstrap, info, init};
+use crate::server::{bootstrap, data_files, info};
 use crate::state::identity::WorkerIdentity;
 use atoll_common::fs::write_atomically_with;
 use atoll_common::{DnsCache, PostgresTls};
@@ -262,7 +263,7 @@ impl ReplicaServer {
         }
 
         let path = self.layout.replica_settings_file();
-        let on_disk = std::fs::read_to_string(&path).map_err(init::file_error(&path))?;
+        let on_disk = std::fs::read_to_string(&path).map_err(data_files::file_error(&path))?;
         if on_disk != text {
             return self.apply_config(&config).await;
         }
@@ -419,7 +420,7 @@ impl ReplicaServer {
         );
 
         // After a promotion, the server must not archive until it is the active primary.
-        init::remove_file(&self.layout.archive_settings_file())?;
+        data_files::remove_file(&self.layout.archive_settings_file())?;
         self.write_config(config)?;
         self.write_file(self.layout.standby_signal(), "")
     }
@@ -468,7 +469,7 @@ impl ReplicaServer {
     /// because a concurrent base backup must be able to read every file.
     pub fn write_file(&self, path: PathBuf, text: &str) -> Result<(), ReplicaError> {
         let set_owner = |path: &Path| self.account.as_ref().map_or(Ok(()), |account| account.chown(path));
-        Ok(write_atomically_with(&path, text.as_bytes(), 0o600, set_owner).map_err(init::file_error(&path))?)
+        Ok(write_atomically_with(&path, text.as_bytes(), 0o600, set_owner).map_err(data_files::file_error(&path))?)
     }
 }
 

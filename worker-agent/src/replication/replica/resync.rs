@@ -8,8 +8,8 @@ use super::settings::{self, ReplicaConfig};
 use super::{CURRENT_TIMELINE_SQL, ReplicaError, ReplicaServer, disk_space};
 use crate::config::secret::Secret;
 use crate::postgres::session::PgSession;
-use crate::server::init::clean_environment;
-use crate::server::{init, stale_processes};
+use crate::server::install::environment::clean_environment;
+use crate::server::{data_files, init, process, stale_processes};
 use atoll_common::fs::rename_durably;
 use atoll_proto::WorkerId;
 use atoll_proto::internal::agent::PostgresAddress;
@@ -71,7 +71,7 @@ impl ReplicaServer {
         let address = settings::address_of(servers, from)?;
         self.stop().await;
         // `pg_rewind` runs crash recovery in single-user mode, which does not support standby mode.
-        init::remove_file(&self.layout.standby_signal())?;
+        data_files::remove_file(&self.layout.standby_signal())?;
 
         let source =
             settings::build_conninfo(address, &[], settings::REPAIR_APPLICATION_NAME, None, self.ca_file.as_deref());
@@ -113,7 +113,7 @@ impl ReplicaServer {
             Err(error @ ReplicaError::MajorVersionMismatch { primary, .. }) => {
                 // The data is already unusable. Write the source's version to `PG_VERSION`, so that
                 // the agent selects matching binaries at its next start.
-                std::fs::create_dir_all(data_dir).map_err(init::file_error(data_dir))?;
+                std::fs::create_dir_all(data_dir).map_err(data_files::file_error(data_dir))?;
                 self.write_file(self.layout.version_file(), &format!("{primary}\n"))?;
                 return Err(error);
             }
@@ -121,15 +121,15 @@ impl ReplicaServer {
             Err(_) => None,
         };
 
-        init::remove_tree(&staging_dir)?;
-        init::create_dir_with_mode(&staging_dir, 0o755)?;
+        data_files::remove_tree(&staging_dir)?;
+        data_files::create_dir_with_mode(&staging_dir, 0o755)?;
         if let Some(backup_bytes) = backup_bytes {
             disk_space::make_room(&self.layout, &staging_dir, backup_bytes)?;
         }
 
         let backup_dir = staging_dir.join("copy");
-        init::create_dir_with_mode(&backup_dir, 0o700)?;
-        init::set_owner(self.account.as_ref(), &backup_dir)?;
+        data_files::create_dir_with_mode(&backup_dir, 0o700)?;
+        data_files::set_owner(self.account.as_ref(), &backup_dir)?;
 
         let source =
             settings::build_conninfo(address, &[], settings::REPAIR_APPLICATION_NAME, None, self.ca_file.as_deref());
@@ -144,10 +144,10 @@ impl ReplicaServer {
         self.run_tool("pg_basebackup", &arguments).await?;
 
         if data_dir.exists() {
-            std::fs::rename(data_dir, staging_dir.join("old")).map_err(init::file_error(data_dir))?;
+            std::fs::rename(data_dir, staging_dir.join("old")).map_err(data_files::file_error(data_dir))?;
         }
-        rename_durably(&backup_dir, data_dir).map_err(init::file_error(data_dir))?;
-        init::remove_tree(&staging_dir)?;
+        rename_durably(&backup_dir, data_dir).map_err(data_files::file_error(data_dir))?;
+        data_files::remove_tree(&staging_dir)?;
 
         self.start_and_recover(replica_id, from, address).await
     }
@@ -220,13 +220,14 @@ impl ReplicaServer {
         command.args(arguments);
         clean_environment(&mut command);
         command.env("PGPASSWORD", password.expose());
-        stale_processes::ignore_stale_pid(&self.layout, &mut command);
+        process::ignore_stale_pid(&self.layout, &mut command);
         if let Some(account) = &self.account {
             account.apply_to(&mut command);
         }
 
         let mut command = tokio::process::Command::from(command);
-        let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await.map_err(init::file_error(&path))?;
+        let output =
+            command.stdin(Stdio::null()).kill_on_drop(true).output().await.map_err(data_files::file_error(&path))?;
         let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
 
         if output.status.success() {

@@ -8,7 +8,7 @@ use crate::postgres::Row;
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::postgres::types::PgLsn;
-use crate::server::init;
+use crate::server::data_files;
 use crate::server::run_state::ServerRunState;
 use atoll_proto::internal::replication::{PostgresState, ReplicaId, WalPosition};
 use atoll_proto::{Generation, Lsn, WorkerId};
@@ -102,7 +102,7 @@ impl ReplicaServer {
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(observed),
-            Err(error) => return Err(init::file_error(&path)(error).into()),
+            Err(error) => return Err(data_files::file_error(&path)(error).into()),
         };
 
         let server =

@@ -8,7 +8,7 @@ use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::catalog_copy;
 use crate::schema::sql::foreign_objects::stale_schema;
-use crate::server::init::OWNER_ROLE;
+use crate::server::roles::OWNER_ROLE;
 use atoll_proto::MoveId;
 use atoll_proto::internal::agent::MOVE_ROLE;
 use atoll_proto::internal::restore::{RecoveredData, SchemaRepairs};

@@ -1,6 +1,6 @@
 //! Renders pgBackRest's configuration file from the `[archive]` section.
 
-use super::PgBackRestError;
+use super::error::PgBackRestError;
 use crate::config::archive::{ArchiveSection, S3UriStyle};
 use crate::config::secret::Secret;
 use std::collections::BTreeMap;

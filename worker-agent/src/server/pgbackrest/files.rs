@@ -3,30 +3,16 @@
 //! `pgbackrest info` reads only the records, so it still lists a backup that a bucket's lifecycle rule
 //! has deleted. This check compares names and sizes. Only `pgbackrest verify` reads the contents.
 
-use super::{PgBackRestError, StanzaInfo};
+use super::StanzaInfo;
+use super::error::PgBackRestError;
+use super::info::BackupExtent;
 use atoll_proto::Lsn;
-use atoll_proto::api::archive::RestorePointId;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// `initdb`'s default, which the agent never changes.
 const SEGMENT_BYTES: u64 = 16 << 20;
 const MANIFEST_FILE: &str = "backup.manifest";
-
-/// The files that one backup needs, according to pgBackRest's records.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct BackupExtent {
-    pub(super) label: String,
-    /// The size of the backup's own files, without its manifest.
-    pub(super) bytes: u64,
-    /// The labels of the backups that have its other files.
-    pub(super) references: Vec<String>,
-    /// The names of the WAL segments in which the backup began and ended.
-    pub(super) first_segment: String,
-    pub(super) last_segment: String,
-    /// The restore points that are recorded on this backup.
-    pub(super) restore_points: Vec<RestorePointId>,
-}
 
 /// The files of one stanza.
 #[derive(Debug, Default)]

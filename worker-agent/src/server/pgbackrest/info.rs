@@ -1,7 +1,6 @@
 //! Parses the output of `pgbackrest info --output=json`.
 
-use super::files::BackupExtent;
-use super::{PgBackRestError, error_message};
+use super::error::{PgBackRestError, error_message};
 use atoll_proto::api::archive::{ArchiveStatus, BaseBackup, RestorePointId};
 use atoll_proto::internal::archive::{Stanza, StanzaListing};
 use serde::Deserialize;
@@ -11,6 +10,21 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const RESTORE_POINT_ANNOTATION_PREFIX: &str = "atoll-point-";
 /// `info` exits successfully even if it cannot read the repository, and reports this status code.
 const UNREADABLE_STATUS_CODE: u32 = 99;
+
+/// The files that one backup needs, according to pgBackRest's records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct BackupExtent {
+    pub(super) label: String,
+    /// The size of the backup's own files, without its manifest.
+    pub(super) bytes: u64,
+    /// The labels of the backups that have its other files.
+    pub(super) references: Vec<String>,
+    /// The names of the WAL segments in which the backup began and ended.
+    pub(super) first_segment: String,
+    pub(super) last_segment: String,
+    /// The restore points that are recorded on this backup.
+    pub(super) restore_points: Vec<RestorePointId>,
+}
 
 /// One stanza in the repository.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,22 +4,22 @@
 //! name for the backups and WAL of one group.
 
 mod conf;
+mod error;
 mod files;
 mod info;
 
+pub use error::{PgBackRestError, error_message};
 pub use info::{RESTORE_POINT_ANNOTATION_PREFIX, StanzaInfo};
 
 use crate::config::archive::ArchiveSection;
-use crate::config::secret::SecretError;
 use crate::server::account::ServerAccount;
-use crate::server::init::clean_environment;
+use crate::server::install::environment::clean_environment;
 use crate::server::layout::ServerLayout;
 use atoll_common::fs::write_atomically_with;
 use atoll_proto::Lsn;
 use atoll_proto::internal::archive::{Stanza, StanzaListing};
 use files::StanzaFiles;
 use std::fs::Permissions;
-use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -28,30 +28,6 @@ use tokio::process::Command;
 
 /// The timeout for a command that transfers at most one WAL segment.
 const SHORT_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// pgBackRest could not be configured, or a command failed.
-#[derive(Debug, thiserror::Error)]
-pub enum PgBackRestError {
-    #[error("failed to write {}", path.display())]
-    File { path: PathBuf, source: io::Error },
-    #[error(transparent)]
-    Secret(#[from] SecretError),
-    #[error("the pgBackRest option `{name}` contains a line break: correct the [archive] section or its file")]
-    LineBreak { name: String },
-    #[error("failed to run `{}`: install pgBackRest, or set `archive.binary`", binary.display())]
-    Spawn { binary: PathBuf, source: io::Error },
-    #[error("pgBackRest failed: {message}")]
-    Failed {
-        /// The exit code, which is pgBackRest's error code. `None` if it did not exit with an error.
-        code: Option<i32>,
-        /// pgBackRest's warnings, error and hints, on one line.
-        message: String,
-    },
-    #[error("pgBackRest did not finish within {} s: check that the repository is reachable", .0.as_secs())]
-    Timeout(Duration),
-    #[error("failed to parse the output of `pgbackrest info`: check `archive.cipher_pass_file`")]
-    Info(#[from] serde_json::Error),
-}
 
 /// pgBackRest, configured for one repository and one PostgreSQL data directory.
 #[derive(Debug, Clone)]
@@ -217,13 +193,6 @@ impl PgBackRest {
 /// Quotes one word of a command that PostgreSQL expands and passes to the shell.
 pub fn shell_word(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''").replace('%', "%%"))
-}
-
-/// Joins the lines of pgBackRest's standard error, without process numbers such as `P00`.
-pub fn error_message(stderr: &str) -> String {
-    let is_process_number =
-        |word: &str| word.len() == 3 && word.strip_prefix('P').is_some_and(|number| number.parse::<u8>().is_ok());
-    stderr.split_whitespace().filter(|word| !is_process_number(word)).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

@@ -4,12 +4,14 @@
 //! An adopted server reloads the files, and the agent warns about changes that need a restart.
 
 use crate::config::machine::MachineResources;
-use crate::server::init::{OWNER_ROLE, REPLICA_ROLE};
-use crate::server::tls;
+use crate::server::roles::{OWNER_ROLE, REPLICA_ROLE};
+use crate::server::tls::{CERTIFICATE_FILE, KEY_FILE};
 use atoll_proto::internal::agent::WORKER_NAME_SETTING;
 use postgres_protocol::escape::escape_identifier;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+
+pub(crate) const INCLUDE_ATOLL_CONF: &str = "include 'atoll.conf'";
 
 /// The variable part of a managed server's configuration.
 #[derive(Debug, Clone)]
@@ -104,7 +106,7 @@ impl ServerSettings {
         let reserved = if self.major >= 16 { "reserved_connections = 20\n" } else { "" };
         let archive = self.archive_file.as_deref().map(archive_conf_lines).unwrap_or_default();
         let wal_limits = self.wal_limit_lines();
-        let tls = tls_dir.as_deref().map(tls::conf_lines).unwrap_or_default();
+        let tls = tls_dir.as_deref().map(tls_conf_lines).unwrap_or_default();
         let preload = if self.has_vectorchord { "shared_preload_libraries = 'vchord'\n" } else { "" };
         let fsync = if *fsync { "on" } else { "off" };
         let log_dir = quote_conf_value(&log_dir.to_string_lossy());
@@ -230,6 +232,19 @@ impl ServerSettings {
             IpAddr::V4(_) | IpAddr::V6(_) => self.host,
         }
     }
+}
+
+/// Returns the `postgresql.conf` lines that enable TLS with the files in `directory`.
+fn tls_conf_lines(directory: &Path) -> String {
+    let quoted = |name| quote_conf_value(&directory.join(name).to_string_lossy());
+    format!(
+        "ssl = on\n\
+         ssl_min_protocol_version = 'TLSv1.2'\n\
+         ssl_cert_file = {}\n\
+         ssl_key_file = {}\n",
+        quoted(CERTIFICATE_FILE),
+        quoted(KEY_FILE)
+    )
 }
 
 fn archive_conf_lines(file: &Path) -> String {

@@ -5,10 +5,10 @@
 //! of the first file, and deletes assignments from the second. It never edits files that an
 //! administrator has included.
 
-use super::SettingsEnforcer;
 use super::required::RequiredSetting;
-use crate::server::init;
-use crate::server::init::InitError;
+use super::{SettingsEnforcer, conf};
+use crate::server::data_files;
+use crate::server::data_files::InitError;
 use atoll_common::fs::StagedFile;
 use atoll_proto::internal::server_issue::{IssueKind, RESTORING_STANDBYS_SETTING};
 use rustix::fs::{Mode, OFlags};
@@ -50,7 +50,7 @@ impl SettingsEnforcer {
     ) -> Result<FileCorrections, InitError> {
         let path = self.layout.data_dir().join("postgresql.auto.conf");
         let set_owner = |path: &Path| self.account.as_ref().map_or(Ok(()), |account| account.chown(path));
-        let rewritten = remove_overrides(&path, required, reload, set_owner).map_err(init::file_error(&path))?;
+        let rewritten = remove_overrides(&path, required, reload, set_owner).map_err(data_files::file_error(&path))?;
 
         let mut changed = rewritten.is_some();
         let names = rewritten.unwrap_or_default();
@@ -73,7 +73,7 @@ impl SettingsEnforcer {
             return Ok(false);
         }
 
-        init::append_line(&path, INCLUDE_REPLICA_CONF)?;
+        data_files::append_line(&path, INCLUDE_REPLICA_CONF)?;
         Ok(true)
     }
 }
@@ -163,7 +163,7 @@ pub(crate) fn setting_name(line: &[u8]) -> String {
 fn agent_settings_are_last(text: &[u8]) -> bool {
     let last = text.rsplit(|byte| *byte == b'\n').find(|line| !setting_name(line).is_empty());
     last.is_some_and(|line| {
-        [init::INCLUDE_ATOLL_CONF, INCLUDE_REPLICA_CONF].map(str::as_bytes).contains(&line.trim_ascii())
+        [conf::INCLUDE_ATOLL_CONF, INCLUDE_REPLICA_CONF].map(str::as_bytes).contains(&line.trim_ascii())
     })
 }
 

@@ -4,7 +4,7 @@
 //! A standby's control file records the primary's values, so the primary need not be reachable.
 
 use super::SettingsEnforcer;
-use crate::server::init::clean_environment;
+use crate::server::install::environment::clean_environment;
 use futures::future::join_all;
 use std::process::Stdio;
 use std::time::Duration;
