@@ -1,7 +1,7 @@
 //! Keeps a shard restorable while it moves. An archiving target confirms its copy and its takeover only
 //! once its archive has them, and the source keeps its rows until then.
 
-use super::executor::MoveCommandError;
+use super::error::MoveCommandError;
 use crate::archive::{ArchiveCoverage, Archiver};
 use crate::postgres::session::PgSession;
 use crate::postgres::wal_position;

@@ -7,10 +7,11 @@
 //! renaming it.
 
 use super::archive_wait::ArchiveWait;
+use super::error::MoveCommandError;
 use super::subscription_health::SubscriptionHealth;
 use super::{source, target};
 use crate::archive::Archiver;
-use crate::config::secret::{Secret, SecretError};
+use crate::config::secret::Secret;
 use crate::moves::sql;
 use crate::moves::sql::connection_pair::ConnectionPair;
 use crate::moves::sql::fence::WriteFence;
@@ -86,29 +87,6 @@ pub(super) struct HeldFence {
     /// Sending makes the task retire the schema. Dropping the sender releases the lock.
     pub(super) retire_tx: oneshot::Sender<()>,
     pub(super) task: JoinHandle<Result<(), MoveCommandError>>,
-}
-
-/// The reason that a move command was not executed.
-#[derive(Debug, thiserror::Error)]
-pub enum MoveCommandError {
-    /// The server has recorded a newer `phase_version`, or the move has finished.
-    #[error("the command is stale: this server has seen a later phase of move {id}")]
-    Stale { id: MoveId },
-    #[error("this worker belongs to another cluster or has not joined one yet")]
-    WrongCluster,
-    /// The server is unavailable, or a precondition of the command does not hold yet.
-    #[error("not ready: {reason}")]
-    NotReady { reason: String },
-    /// A precondition of the move does not hold, and a retry cannot change that.
-    #[error("{reason}")]
-    Impossible { reason: String },
-    #[error("failed to read the cluster's PostgreSQL password")]
-    Secret(#[from] SecretError),
-    #[error("a move step failed in PostgreSQL")]
-    Postgres {
-        #[from]
-        source: PgError,
-    },
 }
 
 impl MoveExecutor {

@@ -7,10 +7,12 @@
 //! agent exits. See `docs/explanation/moves.md` and `docs/explanation/resharding.md`.
 
 mod archive_wait;
+mod error;
 mod executor;
 mod source;
 pub mod sql;
 mod subscription_health;
 mod target;
 
-pub use executor::{MoveCommandError, MoveExecutor};
+pub use error::MoveCommandError;
+pub use executor::MoveExecutor;

@@ -8,7 +8,8 @@
 //! In a resharding job, each command applies to all of this group's sources, and a marker holds a
 //! snapshot instead.
 
-use super::executor::{HeldFence, MoveCommandError, MoveExecutor, MoveResources};
+use super::error::MoveCommandError;
+use super::executor::{HeldFence, MoveExecutor, MoveResources};
 use crate::moves::sql;
 use crate::moves::sql::fence::WriteFence;
 use crate::moves::sql::routed::markers;

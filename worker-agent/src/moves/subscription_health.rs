@@ -4,7 +4,7 @@
 //!
 //! A *marker* is a numbered row that the source writes to a replicated table.
 
-use super::executor::MoveCommandError;
+use super::error::MoveCommandError;
 use crate::moves::sql::subscription::SubscriptionStatus;
 use std::time::{Duration, Instant};
 

@@ -8,7 +8,8 @@
 //! the subscription's place.
 
 use super::archive_wait::{check_archive_works, copy_response, takeover_response};
-use super::executor::{MoveCommandError, MoveExecutor, MoveResources};
+use super::error::MoveCommandError;
+use super::executor::{MoveExecutor, MoveResources};
 use crate::moves::sql;
 use crate::moves::sql::checksum::PausedTarget;
 use crate::moves::sql::connection_pair::ConnectionPair;

@@ -11,9 +11,12 @@
 //! A *marker* is a numbered row that the source writes to a replicated table.
 
 use super::connection_pair::ConnectionPair;
-use super::fence::{cancel_maintenance, lock_shard};
+use super::copies;
+use super::fence::lock_shard;
+use super::marker_table::{last_marker, write_marker};
 use super::routed::markers;
-use super::{NO_TIMEOUT, STATEMENT_TIMEOUT, connect, copies, is_routed, last_marker, source_schemas, write_marker};
+use super::sessions::{BEGIN_SNAPSHOT, NO_TIMEOUT, STATEMENT_TIMEOUT, cancel_maintenance, connect};
+use super::spec::{is_routed, source_schemas};
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
@@ -31,7 +34,6 @@ const MARKER_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The statement timeouts of the lock session and the snapshot session, in that order.
 const STATEMENT_TIMEOUTS: [Duration; 2] = [STATEMENT_TIMEOUT, NO_TIMEOUT];
-pub(super) const BEGIN_SNAPSHOT: &str = "begin isolation level repeatable read read only";
 
 /// Writes a marker, and returns it with the source's checksums as of that marker.
 ///

@@ -6,7 +6,7 @@
 //!
 //! A *marker* is a numbered row that the source writes to a replicated table, to track replication.
 
-use super::{STATEMENT_TIMEOUT, connect};
+use super::sessions::{STATEMENT_TIMEOUT, connect};
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::server::idle_connection::IdleConnection;

@@ -2,7 +2,7 @@
 //!
 //! This module also drops the sources' *retired* schemas, which the cutover renamed.
 
-use super::fence::cancel_maintenance;
+use super::sessions::cancel_maintenance;
 use super::{discard, throttle};
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::error::PgError;

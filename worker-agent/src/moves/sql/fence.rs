@@ -5,7 +5,10 @@
 //! target proves that all earlier changes have arrived.
 
 use super::connection_pair::ConnectionPair;
-use super::{schemas, source_schemas, source_tables, write_marker};
+use super::marker_table::write_marker;
+use super::schemas;
+use super::sessions::cancel_maintenance;
+use super::spec::{source_schemas, source_tables};
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::state::worker::WorkerContext;
@@ -90,28 +93,4 @@ pub(super) async fn lock_shard(
         session.statement_timeout().as_millis()
     );
     session.run("lock a shard", &statements).await
-}
-
-/// Cancels restartable work that could block a lock on the schemas' tables: autovacuum and the
-/// agent's own statements, such as index builds.
-pub(super) async fn cancel_maintenance(session: &PgSession, schemas: &[String]) -> Result<(), PgError> {
-    let statement = "select pg_cancel_backend(a.pid)
-                       from pg_stat_activity a
-                      where (a.backend_type = 'autovacuum worker' or a.application_name = 'atoll-agent')
-                        and exists (select
-                                      from pg_locks l
-                                      join pg_class c on c.oid = l.relation
-                                      join pg_namespace n on n.oid = c.relnamespace
-                                     where l.pid = a.pid and l.locktype = 'relation' and n.nspname = any ($1)
-                                       and l.mode <> 'AccessShareLock'
-                                       and l.database = (select oid from pg_database \
-                                       where datname = current_database()))";
-
-    match session.query("cancel maintenance on a shard", statement, &[&schemas]).await {
-        Ok(_) => Ok(()),
-        // On an external server the agent may lack this privilege. The lock request then has to
-        // wait.
-        Err(error) if error.is_permission_denied() => Ok(()),
-        Err(error) => Err(error),
-    }
 }

@@ -6,7 +6,7 @@
 //! setting, which the next attempt resets. A `vchordrq` index is built like an HNSW index.
 
 use super::copies;
-use super::fence::cancel_maintenance;
+use super::sessions::cancel_maintenance;
 use crate::indexes::hnsw::{HnswParams, IndexDefinition, IndexMethod, IndexName};
 use crate::indexes::sql::hnsw_ddl;
 use crate::postgres::bigint::from_bigint;

@@ -3,11 +3,13 @@
 //! The marker table is published with the shard. Its numbered rows show how far replication has
 //! come. A routed copy shares the checks, the privileges and the cleanup.
 
-use super::fence::cancel_maintenance;
-use super::{create_marker_table, drop_marker_table, is_routed, routed, source_schemas, source_tables};
+use super::grants::{GRANT_LOCK_CLASS, grant_statements, published_tables};
+use super::marker_table::{create_marker_table, drop_marker_table};
+use super::routed;
+use super::sessions::cancel_maintenance;
+use super::spec::{is_routed, source_schemas};
 use crate::postgres::error::PgError;
 use crate::postgres::move_slots::drop_slots;
-use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::foreign_objects::{self, ForeignObject};
 use crate::schema::sql::move_records::IS_RESHARDING_SOURCE;
@@ -15,13 +17,6 @@ use atoll_proto::internal::agent::{IDEMPOTENCY_TABLE, MOVE_ROLE};
 use atoll_proto::internal::moves::{MoveSpec, MoveTransport};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::collections::BTreeSet;
-
-/// First key of the advisory lock that serializes granting and revoking the privileges that
-/// outgoing moves share: USAGE on schema `atoll`, and SELECT on the tombstones. The second key is 0.
-///
-/// A privilege is revoked when no move needs it. The lock prevents a new move from committing
-/// between that check and the revoke.
-const GRANT_LOCK_CLASS: i32 = 0x6174_6f72;
 
 /// Creates the publication and the logical replication slot, if they are missing.
 ///
@@ -42,33 +37,6 @@ pub async fn unmanaged_objects(session: &PgSession, spec: &MoveSpec) -> Result<V
     let collections = spec.collections.iter().map(|collection| collection.name.as_str());
     let managed_tables: Vec<String> = collections.chain([IDEMPOTENCY_TABLE]).map(str::to_owned).collect();
     foreign_objects::find(session, &source_schemas(spec), &managed_tables).await
-}
-
-/// Returns the quoted, qualified names of the tables that the targets read.
-fn published_tables(spec: &MoveSpec) -> Vec<String> {
-    let mut tables = source_tables(spec, spec.copied_collections());
-    tables.push(qualified("atoll", &spec.marker_table()));
-    tables
-}
-
-/// Returns the statements that let the move role read the sources. They must run in the transaction
-/// that creates the marker table.
-pub(super) fn grant_statements(spec: &MoveSpec) -> String {
-    let role = escape_identifier(MOVE_ROLE);
-    let schemas: Vec<String> = source_schemas(spec).iter().map(|schema| escape_identifier(schema)).collect();
-
-    let mut statements = format!(
-        "grant usage on schema {} to {role};
-         grant select on {} to {role};
-         select pg_advisory_xact_lock({GRANT_LOCK_CLASS}, 0);
-         grant usage on schema atoll to {role};\n",
-        schemas.join(", "),
-        published_tables(spec).join(", ")
-    );
-    if is_routed(spec) {
-        statements.push_str(&format!("grant select on atoll.deleted_rows to {role};\n"));
-    }
-    statements
 }
 
 async fn publish(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {

@@ -9,7 +9,8 @@
 //! writes to a replicated table. Its arrival on the target proves that all earlier changes have
 //! arrived.
 
-use super::{copies, is_routed, source_schemas};
+use super::copies;
+use super::spec::{is_routed, source_schemas};
 use crate::postgres::bigint::{from_bigint, to_bigint};
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;

@@ -3,7 +3,8 @@
 //! The marker table is replicated with the shard, and its numbered rows show how far replication
 //! has come.
 
-use super::{copies, create_marker_table, drop_marker_table, throttle};
+use super::marker_table::{create_marker_table, drop_marker_table};
+use super::{copies, throttle};
 use crate::config::secret::Secret;
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::error::PgError;

@@ -5,8 +5,9 @@
 //! keeps its meaning after a crash.
 
 use super::{blocked, failed, sentinel};
-use crate::moves::sql::checksum::BEGIN_SNAPSHOT;
-use crate::moves::sql::{is_routed, publication, source_tables};
+use crate::moves::sql::grants;
+use crate::moves::sql::sessions::BEGIN_SNAPSHOT;
+use crate::moves::sql::spec::{is_routed, source_tables};
 use crate::postgres::bigint::{from_bigint, to_bigint};
 use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
@@ -56,7 +57,7 @@ pub async fn start(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> 
 
     let mut statements = format!("select pg_advisory_xact_lock({RESHARDING_LOCK_KEYS});\n");
     statements.push_str(&include_str!("create_markers.sql").replace("{markers}", &marker_table(spec)));
-    statements.push_str(&publication::grant_statements(spec));
+    statements.push_str(&grants::grant_statements(spec));
     session.run("let the targets read the sources", &statements).await?;
 
     // The committed table pauses the expiry of tombstones. Only a later snapshot is sure to see all

@@ -3,7 +3,7 @@
 
 use super::{blocked, failed};
 use crate::config::secret::Secret;
-use crate::moves::sql::{SESSION_OPTIONS, STATEMENT_TIMEOUT, application_name};
+use crate::moves::sql::sessions::{SESSION_OPTIONS, STATEMENT_TIMEOUT, application_name};
 use crate::postgres::connect::ConnectOptions;
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
