@@ -97,7 +97,7 @@ fn sql_is_written_only_in_database_modules() {
         &[
             "postgres/",
             "archive/sql.rs",
-            "indexes/sql/",
+            "indexes/hnsw/sql/",
             "indexes/segments/change_feed/",
             "moves/sql/",
             "replication/replica/",

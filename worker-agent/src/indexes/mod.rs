@@ -5,4 +5,3 @@
 
 pub mod hnsw;
 pub mod segments;
-pub mod sql;

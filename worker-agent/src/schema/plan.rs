@@ -7,8 +7,8 @@
 //! `s0003_g2` is shard 3 at generation 2. A *reference collection* is not sharded, and its table is
 //! in the reference schema.
 
-use crate::schema::sql::ddl::{comment, is_logged};
 use crate::schema::sql::existing::{ExistingSchemas, ExistingTable};
+use crate::schema::sql::table_spec::{comment, is_logged};
 use atoll_proto::internal::agent::{
     DesiredCollection, DesiredState, IDEMPOTENCY_TABLE, REFERENCE_SCHEMA, shard_schema,
 };

@@ -11,7 +11,7 @@ use crate::postgres::error::PgError;
 use crate::postgres::parameter::TypedParameter;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
-use crate::schema::sql::ddl::COMMENT_PREFIX;
+use crate::schema::sql::table_spec::COMMENT_PREFIX;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{LARGE_NAMESPACE_ROWS, NamespaceRows};

@@ -1,8 +1,8 @@
 //! Runs one planned `CREATE INDEX` or `DROP INDEX` statement on a dedicated connection.
 
 use super::planner::{HnswPlan, HnswStep};
-use crate::indexes::sql::hnsw_ddl;
-use crate::indexes::sql::progress::CreateIndexProgress;
+use crate::indexes::hnsw::sql::hnsw_ddl;
+use crate::indexes::hnsw::sql::progress::CreateIndexProgress;
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::{build_session, ddl};

@@ -13,6 +13,7 @@ mod job;
 mod params;
 mod planner;
 mod reconciler;
+pub mod sql;
 
 pub use definition::{IndexDefinition, IndexMethod, IndexName};
 pub use params::HnswParams;

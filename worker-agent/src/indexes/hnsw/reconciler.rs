@@ -6,7 +6,7 @@ use super::definition::{IndexMethod, unix_seconds};
 use super::job::{HnswJob, PlannedTable, TableId};
 use super::planner::{HnswStep, plan};
 use crate::config::machine::MachineResources;
-use crate::indexes::sql::progress::CreateIndexProgress;
+use crate::indexes::hnsw::sql::progress::CreateIndexProgress;
 use crate::postgres::error::PgError;
 use crate::schema::sql::build_session;
 use crate::schema::sql::existing::ExistingSchemas;

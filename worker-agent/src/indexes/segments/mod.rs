@@ -17,6 +17,7 @@ mod lists;
 mod maintainer;
 mod manifest;
 mod metrics;
+mod scan_error;
 mod scanner;
 mod snapshot;
 mod table;
@@ -24,4 +25,5 @@ mod update;
 
 pub use maintainer::maintain;
 pub use metrics::update_gauges;
-pub use scanner::{ScanError, Scanner};
+pub use scan_error::ScanError;
+pub use scanner::Scanner;

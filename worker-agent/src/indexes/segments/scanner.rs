@@ -2,10 +2,10 @@
 //!
 //! A candidate request asks for the rows that could be among a query's best.
 
+use super::scan_error::ScanError;
 use super::snapshot::IndexSnapshot;
 use crate::state::worker::WorkerContext;
 use atoll_common::failpoint;
-use atoll_index::VectorError;
 use atoll_proto::internal::index::{
     CandidateQuery, CandidateRequest, CandidateResponse, CatchUpRequest, StatisticsRequest, StatisticsResponse,
 };
@@ -26,23 +26,6 @@ pub struct Scanner {
     worker: Arc<WorkerContext>,
     requests: Semaphore,
     threads: Arc<Semaphore>,
-}
-
-/// A request was not served.
-#[derive(Debug, thiserror::Error)]
-pub enum ScanError {
-    /// Too many requests are waiting, or the request waited until its timeout.
-    #[error("the agent has too many scans waiting")]
-    Overloaded,
-    /// The scan did not finish within the request's timeout.
-    #[error("the scan did not finish in time")]
-    Timeout,
-    /// The query vector is invalid, or does not match the collection's dimensions.
-    #[error("the query vector is invalid")]
-    InvalidQuery(#[from] VectorError),
-    /// One of the indexes is damaged. The agent rebuilds it.
-    #[error("an index is damaged")]
-    Damaged,
 }
 
 impl Scanner {

@@ -1,7 +1,7 @@
 //! Answers a request from the versions that its tables' indexes had when it arrived.
 
 use super::lists;
-use super::scanner::ScanError;
+use super::scan_error::ScanError;
 use crate::state::index_registry::{IndexRegistry, TableHandle};
 use crate::state::index_version::IndexVersion;
 use crate::state::list_registry::ListRegistry;

@@ -21,7 +21,7 @@ use crate::postgres::bigint::from_bigint;
 use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
-use crate::schema::sql::ddl::type_name;
+use crate::schema::sql::table_spec::type_name;
 use crate::state::worker::WorkerContext;
 use atoll_proto::CollectionSettings;
 use atoll_proto::internal::agent::IDEMPOTENCY_TABLE;

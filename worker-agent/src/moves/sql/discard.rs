@@ -8,8 +8,8 @@
 use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
-use crate::schema::sql::ddl::COMMENT_PREFIX;
 use crate::schema::sql::foreign_objects::{self, STALE_TABLE_COMMENT};
+use crate::schema::sql::table_spec::COMMENT_PREFIX;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::slice::from_ref;
 

@@ -7,8 +7,8 @@
 
 use super::copies;
 use super::sessions::cancel_maintenance;
+use crate::indexes::hnsw::sql::hnsw_ddl;
 use crate::indexes::hnsw::{HnswParams, IndexDefinition, IndexMethod, IndexName};
-use crate::indexes::sql::hnsw_ddl;
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;

@@ -10,8 +10,9 @@
 //! base backup. The exception is a standby with no records at all, on a timeline older than every
 //! one that the primary has recorded.
 
+use super::error::ReplicaError;
 use super::status::ServerObservation;
-use super::{CURRENT_TIMELINE_SQL, REPLICA_ROLE, ReplicaError, ReplicaServer};
+use super::{CURRENT_TIMELINE_SQL, REPLICA_ROLE, ReplicaServer};
 use crate::config::secret::Secret;
 use crate::postgres::connect::ConnectOptions;
 use crate::postgres::session::PgSession;

@@ -3,7 +3,8 @@
 //! `initdb` gives each data directory a random system identifier, which base backups preserve. A
 //! primary with another identifier has none of the local writes.
 
-use super::{ReplicaError, ReplicaServer};
+use super::ReplicaServer;
+use super::error::ReplicaError;
 use crate::server::data_files;
 use atoll_proto::internal::agent::PostgresAddress;
 use std::fs::File;

@@ -1,7 +1,8 @@
 //! Checks that a base backup's source has the local PostgreSQL major version. A backup of another
 //! version would succeed, but the server could never start on it.
 
-use super::{ReplicaError, ReplicaServer, settings};
+use super::error::ReplicaError;
+use super::{ReplicaServer, settings};
 use crate::postgres::session::PgSession;
 use atoll_proto::WorkerId;
 use atoll_proto::internal::agent::PostgresAddress;

@@ -11,6 +11,7 @@
 //! by logical replication.
 
 mod disk_space;
+mod error;
 mod history;
 mod lineage;
 mod major_version;
@@ -18,17 +19,17 @@ mod resync;
 mod settings;
 mod status;
 
+pub use error::ReplicaError;
 pub use resync::is_starting;
 pub use status::{ServerObservation, StandbyProgress};
 
-use crate::config::secret::{Secret, SecretError};
+use crate::config::secret::Secret;
 use crate::indexes::segments::change_feed;
 use crate::postgres::connect::ConnectOptions;
 use crate::postgres::error::PgError;
 use crate::postgres::move_slots;
 use crate::postgres::session::PgSession;
 use crate::server::account::ServerAccount;
-use crate::server::data_files::InitError;
 use crate::server::install::find::PostgresInstall;
 use crate::server::layout::ServerLayout;
 use crate::server::process::Postmaster;
@@ -73,34 +74,6 @@ const RELOAD_DELAY: Duration = Duration::from_millis(250);
 /// timeout checks only every 100 ms and waits for one backend at a time.
 const TERMINATE_TIMEOUT: Duration = Duration::from_millis(500);
 const TERMINATE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The reason that an operation on a replica failed.
-#[derive(Debug, thiserror::Error)]
-pub enum ReplicaError {
-    #[error(transparent)]
-    Postgres(#[from] PgError),
-    #[error(transparent)]
-    Files(#[from] InitError),
-    /// A password file cannot be read.
-    #[error(transparent)]
-    Secret(#[from] SecretError),
-    /// `pg_rewind` or `pg_basebackup` failed, and may have changed files.
-    #[error("{program} failed: {stderr}")]
-    ToolFailed { program: &'static str, stderr: String },
-    /// `pg_rewind` or `pg_basebackup` could not connect, and changed nothing.
-    #[error("{program} could not connect to the source server: {stderr}")]
-    SourceUnreachable { program: &'static str, stderr: String },
-    /// The local binaries cannot run a base backup of the primary.
-    #[error(
-        "the primary runs PostgreSQL {primary}, whose data PostgreSQL {local} cannot use: install version \
-         {primary} with pgvector on this host, set `postgres.bin` to its binary directory, and restart the \
-         agent"
-    )]
-    MajorVersionMismatch { primary: u32, local: u32 },
-    /// A condition that may clear on retry.
-    #[error("{0}")]
-    NotReady(&'static str),
-}
 
 /// A managed PostgreSQL server that can act as a group's primary or standby.
 #[derive(Debug)]

@@ -4,8 +4,9 @@
 //! Both repairs end by starting a standby of the source, because the data is consistent only after
 //! it has replayed the WAL written during the repair.
 
+use super::error::ReplicaError;
 use super::settings::{self, ReplicaConfig};
-use super::{CURRENT_TIMELINE_SQL, ReplicaError, ReplicaServer, disk_space};
+use super::{CURRENT_TIMELINE_SQL, ReplicaServer, disk_space};
 use crate::config::secret::Secret;
 use crate::postgres::session::PgSession;
 use crate::server::install::environment::clean_environment;

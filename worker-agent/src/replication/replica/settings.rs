@@ -6,7 +6,8 @@
 //! The *synchronous set* is the primary plus the standbys that may confirm its commits.
 //! `write_quorum` is the number of copies that a commit needs, including the primary's.
 
-use super::{REPLICA_ROLE, ReplicaError};
+use super::REPLICA_ROLE;
+use super::error::ReplicaError;
 use crate::config::secret::Secret;
 use crate::postgres::quoting::conninfo_value;
 use crate::server::settings::conf::quote_conf_value;

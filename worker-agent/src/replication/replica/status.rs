@@ -3,7 +3,8 @@
 //! A group's *generation* is its failover epoch. Each promoted primary commits a *generation
 //! record*, a row in `atoll.generation`. A standby is *fenced* once it is reported as `Detached`.
 
-use super::{QUERY_TIMEOUT, ReplicaError, ReplicaServer, settings};
+use super::error::ReplicaError;
+use super::{QUERY_TIMEOUT, ReplicaServer, settings};
 use crate::postgres::Row;
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;

@@ -1,36 +1,15 @@
 //! Generates the DDL for Atoll's schemas and tables. The functions return SQL text and do no I/O.
 
 use crate::postgres::quoting::qualified;
-use crate::schema::sql::table_spec::TableSpec;
+use crate::schema::sql::table_spec::{TableSpec, comment};
 use atoll_proto::internal::agent::{COORDINATOR_ROLE, DesiredCollection, IDEMPOTENCY_TABLE};
-use atoll_proto::{CollectionId, CollectionName, Durability, VectorType};
+use atoll_proto::{CollectionName, VectorType};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
 /// Embeddings up to this size are stored inline. TOAST makes an exact scan 2.7 times slower.
 const MAX_INLINE_EMBEDDING_BYTES: u64 = 6_000;
 /// PostgreSQL's default for `toast_tuple_target`.
 const DEFAULT_TOAST_TARGET_BYTES: u64 = 2_032;
-/// Precedes the collection's ID in a table's comment.
-pub const COMMENT_PREFIX: &str = "atoll collection ";
-
-/// Returns the name of one of a table's indexes.
-///
-/// Tables and indexes share a namespace. Collection names start with a letter, so the leading
-/// underscore avoids collisions with tables. The indexes of `_idempotency` get two underscores.
-pub(super) fn index_name(table: &str, purpose: &str) -> String {
-    format!("_{table}_{purpose}")
-}
-
-/// Returns the table comment that holds a collection's ID. The table's name is not enough, because
-/// a new collection can reuse it after a drop.
-pub fn comment(id: CollectionId) -> String {
-    format!("{COMMENT_PREFIX}{id}")
-}
-
-/// Parses the collection ID from a table comment. Returns `None` for any other comment.
-pub fn parse_collection_id(comment: &str) -> Option<CollectionId> {
-    comment.strip_prefix(COMMENT_PREFIX)?.parse().ok().map(CollectionId)
-}
 
 /// Returns the statements that create a schema and its idempotency table.
 pub fn create_schema(schema: &str) -> String {
@@ -151,22 +130,6 @@ pub fn drop_index(schema: &str, name: &str) -> String {
     format!("drop index concurrently if exists {}", qualified(schema, name))
 }
 
-/// Returns true if tables with this durability are WAL-logged, and thus survive a crash.
-pub fn is_logged(durability: Durability) -> bool {
-    match durability {
-        Durability::Quorum | Durability::Local => true,
-        Durability::Ephemeral => false,
-    }
-}
-
-/// Returns the name of the pgvector column type.
-pub fn type_name(vector_type: VectorType) -> &'static str {
-    match vector_type {
-        VectorType::Float32 => "vector",
-        VectorType::Float16 => "halfvec",
-    }
-}
-
 fn embedding_storage(dimensions: u32, vector_type: VectorType) -> &'static str {
     if inline_embedding_bytes(dimensions, vector_type).is_some() { "plain" } else { "external" }
 }
@@ -185,7 +148,8 @@ fn inline_embedding_bytes(dimensions: u32, vector_type: VectorType) -> Option<u6
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use atoll_proto::CollectionSettings;
+    use crate::schema::sql::table_spec::parse_collection_id;
+    use atoll_proto::{CollectionId, CollectionSettings, Durability};
 
     fn memories() -> DesiredCollection {
         DesiredCollection {

@@ -3,7 +3,7 @@
 
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
-use crate::schema::sql::ddl::parse_collection_id;
+use crate::schema::sql::table_spec::parse_collection_id;
 use atoll_proto::CollectionId;
 use serde::Deserialize;
 use std::collections::BTreeMap;

@@ -3,8 +3,11 @@
 //!
 //! Vector indexes are not included, because the agent builds and drops them separately.
 
-use crate::schema::sql::ddl::{comment, index_name, is_logged, type_name};
 use atoll_proto::internal::agent::{DesiredCollection, IDEMPOTENCY_TABLE, TIME_INDEX_PREDICATE};
+use atoll_proto::{CollectionId, Durability, VectorType};
+
+/// Precedes the collection's ID in a table's comment.
+pub const COMMENT_PREFIX: &str = "atoll collection ";
 
 /// A table's definition.
 #[derive(Debug, Clone)]
@@ -213,4 +216,39 @@ fn written_column() -> ColumnSpec {
 
 fn index(table: &str, purpose: &str, definition: &'static str) -> IndexSpec {
     IndexSpec { name: index_name(table, purpose), definition, predicate: None }
+}
+
+/// Returns the table comment that holds a collection's ID. The table's name is not enough, because
+/// a new collection can reuse it after a drop.
+pub fn comment(id: CollectionId) -> String {
+    format!("{COMMENT_PREFIX}{id}")
+}
+
+/// Parses the collection ID from a table comment. Returns `None` for any other comment.
+pub fn parse_collection_id(comment: &str) -> Option<CollectionId> {
+    comment.strip_prefix(COMMENT_PREFIX)?.parse().ok().map(CollectionId)
+}
+
+/// Returns the name of one of a table's indexes.
+///
+/// Tables and indexes share a namespace. Collection names start with a letter, so the leading
+/// underscore avoids collisions with tables. The indexes of `_idempotency` get two underscores.
+pub(super) fn index_name(table: &str, purpose: &str) -> String {
+    format!("_{table}_{purpose}")
+}
+
+/// Returns true if tables with this durability are WAL-logged, and thus survive a crash.
+pub fn is_logged(durability: Durability) -> bool {
+    match durability {
+        Durability::Quorum | Durability::Local => true,
+        Durability::Ephemeral => false,
+    }
+}
+
+/// Returns the name of the pgvector column type.
+pub fn type_name(vector_type: VectorType) -> &'static str {
+    match vector_type {
+        VectorType::Float32 => "vector",
+        VectorType::Float16 => "halfvec",
+    }
 }

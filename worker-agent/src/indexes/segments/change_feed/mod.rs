@@ -22,7 +22,7 @@ use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::postgres::types::{PgLsn, ToSql};
-use crate::schema::sql::ddl::parse_collection_id;
+use crate::schema::sql::table_spec::parse_collection_id;
 use atoll_proto::CollectionId;
 use atoll_proto::internal::index::{Cursor, Epoch, IndexPosition};
 use serde::{Deserialize, Serialize};

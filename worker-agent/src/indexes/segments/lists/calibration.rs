@@ -1,6 +1,6 @@
 //! Repeats some real queries against all inverted lists, to measure how many probes they need.
 
-use super::Tables;
+use super::tables::Tables;
 use crate::indexes::segments::update::run_blocking;
 use crate::state::worker::WorkerContext;
 use atoll_index::ListBuilder;

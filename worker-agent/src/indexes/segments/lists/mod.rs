@@ -5,6 +5,7 @@
 
 mod calibration;
 mod policy;
+mod tables;
 
 pub(super) use policy::MIN_ROWS;
 
@@ -24,6 +25,7 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use tables::Tables;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -82,14 +84,6 @@ struct SavedCollection {
     collection: CollectionId,
     trained_at: SystemTime,
     lists: SavedLists,
-}
-
-/// The indexes of one collection's tables that have vectors.
-#[derive(Debug)]
-struct Tables {
-    indexes: Vec<TableIndex>,
-    /// True if a further table is being built.
-    is_incomplete: bool,
 }
 
 impl ListMaintainer<'_> {
@@ -280,31 +274,6 @@ impl CollectionState {
         let is_awaited = searched_at.is_some_and(|searched_at| searched_at > self.built_at);
 
         (is_awaited && Instant::now() >= self.next_busy_build) || (is_quiet && !tables.indexes.iter().any(is_settling))
-    }
-}
-
-impl Tables {
-    /// Returns `None` while the tables are unknown, or saved indexes are being opened.
-    fn of(worker: &WorkerContext, collection: CollectionId) -> Option<Self> {
-        let published = worker.indexes.read();
-        if !published.is_listed || published.disconnected {
-            return None;
-        }
-
-        let mut tables = Self { indexes: Vec::new(), is_incomplete: false };
-        for handle in published.tables.get(&collection).into_iter().flat_map(HashMap::values) {
-            let table = handle.published.borrow();
-            if table.is_loading {
-                return None;
-            }
-
-            match table.version.as_ref().filter(|version| version.tracking.definition.vectors.is_some()) {
-                Some(version) => tables.indexes.push(version.index.clone()),
-                None => tables.is_incomplete |= table.built.rows > 0,
-            }
-        }
-
-        Some(tables)
     }
 }
 

@@ -5,7 +5,7 @@ use crate::postgres::lock_retry::{self, CancelPolicy};
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::access::plan::{GROUP_ROLE, NAME_PATTERN, TableAccess, TableChange};
-use crate::schema::sql::ddl::COMMENT_PREFIX;
+use crate::schema::sql::table_spec::COMMENT_PREFIX;
 use postgres_protocol::escape::escape_identifier;
 
 /// Describes the access to the collections' tables in `schemas`.

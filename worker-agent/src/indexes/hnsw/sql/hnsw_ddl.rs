@@ -4,7 +4,7 @@ use crate::indexes::hnsw::{HnswParams, IndexDefinition, IndexMethod};
 use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
-use crate::schema::sql::ddl::type_name;
+use crate::schema::sql::table_spec::type_name;
 use atoll_proto::Metric;
 use atoll_proto::internal::agent::DesiredCollection;
 use postgres_protocol::escape::escape_identifier;
