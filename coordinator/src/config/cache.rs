@@ -36,8 +36,7 @@ impl Default for CacheSettings {
 #[serde(deny_unknown_fields)]
 pub struct SharedCacheSettings {
     /// URL of a Redis or Valkey server through which coordinators share search results:
-    /// `redis://[user@]host[:port][/database]`, or `rediss://` for TLS. Requires a binary built
-    /// with `--features redis`.
+    /// `redis://[user@]host[:port][/database]`, or `rediss://` for TLS.
     pub url: String,
     /// File that contains the server's password. It is read again for each connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -82,10 +81,6 @@ impl SharedCacheSettings {
         }
         if !(1..=MAX_TIMEOUT_MS).contains(&self.timeout_ms) {
             return Err(("cache.shared.timeout_ms", "must be 1 to 250"));
-        }
-        if cfg!(not(feature = "redis")) {
-            let detail = "this binary lacks Redis support: build it with --features redis, or remove the section";
-            return Err(("cache.shared", detail));
         }
 
         Ok(())
@@ -163,9 +158,6 @@ mod tests {
         assert_eq!(rejected_key("url = 'redis://cache'\nca_file = 'ca'"), Some("cache.shared.ca_file"));
         assert_eq!(rejected_key("url = 'redis://atoll@cache'"), Some("cache.shared.password_file"));
         assert_eq!(rejected_key("url = 'redis://cache'\ntimeout_ms = 0"), Some("cache.shared.timeout_ms"));
-        assert_eq!(
-            rejected_key("url = 'rediss://cache'\nca_file = 'ca'"),
-            cfg!(not(feature = "redis")).then_some("cache.shared")
-        );
+        assert_eq!(rejected_key("url = 'rediss://cache'\nca_file = 'ca'"), None);
     }
 }

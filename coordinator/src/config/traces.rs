@@ -17,8 +17,7 @@ const BASE_URL_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 #[serde(deny_unknown_fields, default)]
 pub struct TracingSettings {
     /// Base URL of an OTLP/HTTP collector, such as `http://127.0.0.1:4318`. Defaults to
-    /// `OTEL_EXPORTER_OTLP_ENDPOINT`. Without either, tracing is off. Requires a binary built with
-    /// `--features otlp`.
+    /// `OTEL_EXPORTER_OTLP_ENDPOINT`. Without either, tracing is off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub otlp_endpoint: Option<String>,
     /// Fraction of the requests without a `traceparent` header that are traced: 0 to 1. A request
@@ -42,13 +41,6 @@ impl TracingSettings {
         let invalid = |key, detail: &str| Err(ConfigError::InvalidValue { key, detail: detail.to_owned() });
         if !(0.0..=1.0).contains(&self.sample_ratio) {
             return invalid("tracing.sample_ratio", "must be 0 to 1");
-        }
-
-        // A binary without the feature ignores the variables, which a platform may set for every
-        // process.
-        if cfg!(not(feature = "otlp")) {
-            let detail = "this binary lacks OTLP support: build it with --features otlp, or remove the setting";
-            return if self.otlp_endpoint.is_some() { invalid(ENDPOINT_KEY, detail) } else { Ok(()) };
         }
 
         let is_unencrypted = self.traces_url()?.is_some_and(|url| url.scheme_str() != Some("https"));

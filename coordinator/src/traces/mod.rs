@@ -9,9 +9,7 @@
 //! accepts no other, so log events and their fields are never exported. Attributes must not
 //! contain entry data or error messages, which may quote it.
 
-#[cfg(feature = "otlp")]
 mod collector;
-#[cfg_attr(not(feature = "otlp"), path = "no_export.rs")]
 mod export;
 
 pub(crate) use export::{TraceExporter, inherit};
@@ -43,7 +41,7 @@ impl ServerSpan {
     /// may contain an entry's key.
     pub(crate) fn start(method: &str, route: &str, request_id: &str, headers: &HeaderMap) -> Self {
         let untraced = || Self { span: Span::none(), trace_id: None };
-        if cfg!(not(feature = "otlp")) || !route.starts_with("/v1/") {
+        if !route.starts_with("/v1/") {
             return untraced();
         }
 

@@ -13,7 +13,6 @@
 //! Late, duplicate and reordered writes are harmless, because each value carries its own timestamp.
 
 mod cipher;
-#[cfg_attr(not(feature = "redis"), path = "no_connection.rs")]
 mod connection;
 mod connector;
 
