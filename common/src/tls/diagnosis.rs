@@ -42,11 +42,13 @@ pub fn explain_tls_error(error: Box<dyn Error + Send + Sync>) -> Box<dyn Error +
     error
 }
 
-/// Downcasts to a rustls error. Also looks inside an `io::Error`, whose `source()` skips the
+/// Downcasts to a rustls error. Also looks inside nested `io::Error`s, whose `source()` skips the
 /// wrapped error.
 fn as_rustls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Tls> {
-    let wrapped = |error: &'a io::Error| error.get_ref().and_then(|inner| inner.downcast_ref::<Tls>());
-    error.downcast_ref::<Tls>().or_else(|| error.downcast_ref::<io::Error>().and_then(wrapped))
+    match error.downcast_ref::<io::Error>() {
+        Some(wrapper) => as_rustls_error(wrapper.get_ref()?),
+        None => error.downcast_ref(),
+    }
 }
 
 fn remedy_for(error: &Tls) -> TlsRemedy {
@@ -133,7 +135,8 @@ mod tests {
     fn tls_error_wrapped_in_an_io_error_is_explained() {
         let tls = Tls::InvalidCertificate(CertificateError::Expired);
         let wrapped = io::Error::other(tls.clone());
-        for error in [Box::<dyn Error + Send + Sync>::from(tls), wrapped.into()] {
+        let wrapped_twice = io::Error::other(io::Error::other(tls.clone()));
+        for error in [Box::<dyn Error + Send + Sync>::from(tls), wrapped.into(), wrapped_twice.into()] {
             assert_eq!(explain_tls_error(error).to_string(), "the certificate has expired");
         }
         assert_eq!(explain_tls_error(io::Error::other("not a TLS error").into()).to_string(), "not a TLS error");
