@@ -207,7 +207,7 @@ services:
     restart: "no"
     healthcheck: {disable: true}
     networks: [clients]
-    environment: {ATOLL_URL: "http://balancer:7700", ATOLL_KEY: "${ATOLL_KEY:-}"}
+    environment: {ATOLL_URL: "http://balancer:7700", ATOLL_KEY: "${ATOLL_KEY:-}", NO_PROXY: balancer}
     depends_on:
       balancer: {condition: service_healthy}
 

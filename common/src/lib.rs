@@ -1,6 +1,6 @@
 //! Infrastructure shared by the coordinator, the agent and the client.
 //!
-//! - [`http`]: the client for internal requests, its connector and its DNS cache.
+//! - [`http`]: the clients for internal and external requests, and their DNS cache.
 //! - [`tls`]: certificate loading, the TLS listener, mutual TLS between peers, and TLS to
 //!   PostgreSQL. Its types are exported from the crate root.
 //! - [`ClusterSecret`]: the bearer token of internal requests, with support for rotation.
@@ -32,7 +32,7 @@ mod secret;
 pub mod tls;
 
 pub use failure_streak::FailureStreak;
-pub use http::connector::{HttpsSettings, MaybeTlsConnector, MaybeTlsStream};
+pub use http::connector::MaybeTlsStream;
 pub use http::dns::DnsCache;
 pub use reloadable::{Reloadable, log_reload};
 pub use rustls::{ClientConfig, ServerConfig};

@@ -2,19 +2,12 @@
 
 use crate::client::{Client, ClientSettings};
 use crate::error::BuildError;
-use atoll_common::{ClientConfig, DnsCache, HttpsSettings, MaybeTlsConnector, TlsError, TlsIdentity, TrustRoots};
+use atoll_common::{ClientConfig, TlsError, TlsIdentity, TrustRoots};
 use http::{HeaderMap, HeaderValue, Uri, header};
-use hyper_util::client::legacy::connect::HttpConnector;
 use secrecy::{ExposeSecret, SecretString};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The idle time before the first TCP keepalive probe, and the time between probes. Streaming
-/// requests have no timeout, so keepalive has to detect a failed host.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEPALIVE_RETRIES: u32 = 3;
 
 /// Builds a [`Client`]. Created by [`Client::builder`].
 #[derive(Debug, Clone)]
@@ -96,35 +89,25 @@ impl ClientBuilder {
             headers.insert(header::USER_AGENT, user_agent);
         }
 
-        let mut tcp = HttpConnector::new_with_resolver(DnsCache::default());
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.set_nodelay(true);
-        tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
-        tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
-        tcp.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
-
-        Ok(Client::from_settings(ClientSettings {
-            urls: urls.into_iter().map(|url| url.text).collect(),
-            headers,
-            timeout: self.timeout,
-            connector: MaybeTlsConnector::by_scheme(tcp, HttpsSettings { tls }),
-        }))
+        Ok(Client::from_settings(ClientSettings { urls, headers, timeout: self.timeout, tls }))
     }
 
-    fn tls_config(&self) -> Result<Arc<ClientConfig>, TlsError> {
+    fn tls_config(&self) -> Result<ClientConfig, TlsError> {
         let roots = self.ca_file.clone().map_or(TrustRoots::System, TrustRoots::File).read("ca_file")?;
         let identity = match &self.certificate {
             Some(files) => Some(TlsIdentity::read("tls", &files.cert_file, &files.key_file)?),
             None => None,
         };
 
-        Ok(Arc::new(atoll_common::client_config(roots, identity.as_ref())))
+        Ok(atoll_common::client_config(roots, identity.as_ref()))
     }
 }
 
 /// A scheme, host and port, without a trailing slash.
-struct BaseUrl {
-    text: Arc<str>,
+#[derive(Debug, Clone)]
+pub(crate) struct BaseUrl {
+    pub(crate) text: Arc<str>,
+    pub(crate) host: String,
     is_https: bool,
 }
 
@@ -143,7 +126,8 @@ impl BaseUrl {
             return Err(invalid("the URL must not have a path or query"));
         }
 
-        Ok(Self { text: url.trim_end_matches('/').into(), is_https })
+        let host = uri.host().unwrap_or_default().to_owned();
+        Ok(Self { text: url.trim_end_matches('/').into(), host, is_https })
     }
 }
 

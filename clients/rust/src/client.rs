@@ -1,17 +1,13 @@
 //! The client: its connection pool, its choice of coordinator and its generic JSON methods.
 
-use crate::builder::ClientBuilder;
+use crate::builder::{BaseUrl, ClientBuilder};
 use crate::error::Error;
 use crate::request::{RequestBody, RequestBuilder};
 use crate::response::{Response, StreamingResponse};
-use atoll_common::{MaybeTlsConnector, explain_tls_error};
-use bytes::Bytes;
+use atoll_common::ClientConfig;
+use atoll_common::http::external::{ExternalClient, SendError};
 use http::{HeaderMap, Method};
-use http_body_util::combinators::UnsyncBoxBody;
-use hyper_util::client::legacy::Client as Pool;
-use hyper_util::rt::TokioExecutor;
 use serde::Serialize;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -23,7 +19,8 @@ pub struct Client(Arc<ClientInner>);
 #[derive(Debug)]
 struct ClientInner {
     settings: ClientSettings,
-    pool: Pool<MaybeTlsConnector, UnsyncBoxBody<Bytes, io::Error>>,
+    /// One connection pool for each URL, in the same order.
+    pools: Vec<ExternalClient>,
     /// Index of the URL that the next request tries first.
     current_url: AtomicUsize,
 }
@@ -31,13 +28,14 @@ struct ClientInner {
 /// A validated configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct ClientSettings {
-    /// Base URLs without a trailing slash; never empty.
-    pub(crate) urls: Vec<Arc<str>>,
+    /// Never empty.
+    pub(crate) urls: Vec<BaseUrl>,
     /// Headers of every request.
     pub(crate) headers: HeaderMap,
     /// The deadline of each request, or `None` to let the coordinator choose.
     pub(crate) timeout: Option<Duration>,
-    pub(crate) connector: MaybeTlsConnector,
+    /// `None` if no URL uses `https`.
+    pub(crate) tls: Option<ClientConfig>,
 }
 
 impl Client {
@@ -48,10 +46,10 @@ impl Client {
 
     pub(crate) fn from_settings(settings: ClientSettings) -> Self {
         debug_assert!(!settings.urls.is_empty(), "a client has at least one URL");
-        debug_assert!(settings.urls.iter().all(|url| !url.ends_with('/')), "a base URL has no trailing slash");
+        debug_assert!(settings.urls.iter().all(|url| !url.text.ends_with('/')), "a base URL has no trailing slash");
 
-        let pool = Pool::builder(TokioExecutor::new()).build(settings.connector.clone());
-        Self(Arc::new(ClientInner { settings, pool, current_url: AtomicUsize::new(0) }))
+        let pools = settings.urls.iter().map(|url| ExternalClient::new(&url.host, settings.tls.clone())).collect();
+        Self(Arc::new(ClientInner { settings, pools, current_url: AtomicUsize::new(0) }))
     }
 
     /// Returns a client with the same configuration that shares no connections with this one.
@@ -62,7 +60,7 @@ impl Client {
 
     /// Returns the base URL of the coordinator in use, without a trailing slash.
     pub fn url(&self) -> &str {
-        &self.0.settings.urls[self.0.current_url.load(Ordering::Relaxed)]
+        &self.0.settings.urls[self.0.current_url.load(Ordering::Relaxed)].text
     }
 
     /// Returns the deadline that was set with [`ClientBuilder::timeout`].
@@ -120,30 +118,29 @@ impl Client {
         headers: &HeaderMap,
         mut body: RequestBody,
     ) -> Result<StreamingResponse, Error> {
-        let ClientInner { settings: ClientSettings { urls, .. }, pool, current_url } = &*self.0;
+        let ClientInner { settings: ClientSettings { urls, .. }, pools, current_url } = &*self.0;
         let first = current_url.load(Ordering::Relaxed);
         let mut index = first;
 
         loop {
-            let url = &urls[index];
+            let url = &urls[index].text;
             let replay = body.try_clone();
-            let request = http::Request::builder().method(method).uri(format!("{url}{path}")).body(body.boxed());
+            let request = http::Request::builder().method(method).uri(format!("{url}{path}")).body(body.into_body());
             let mut request = request.map_err(|error| Error::InvalidRequest(error.into()))?;
             *request.headers_mut() = headers.clone();
 
-            let error = match pool.request(request).await {
+            let source = match pools[index].send(request).await {
                 Ok(response) => return Ok(StreamingResponse::new(Arc::clone(url), response)),
-                Err(error) if error.is_connect() => error,
-                Err(error) => return Err(Error::connection_lost(url, error)),
+                Err(SendError::Unreachable(source)) => source,
+                Err(SendError::InvalidUrl(source)) => return Err(Error::InvalidRequest(source)),
+                Err(SendError::ConnectionLost(source)) => return Err(Error::connection_lost(url, source)),
             };
 
             index = (index + 1) % urls.len();
             current_url.store(index, Ordering::Relaxed);
             match replay {
                 Some(replay) if index != first => body = replay,
-                Some(_) | None => {
-                    return Err(Error::Unreachable { url: url.to_string(), source: explain_tls_error(error.into()) });
-                }
+                Some(_) | None => return Err(Error::Unreachable { url: url.to_string(), source }),
             }
         }
     }
@@ -177,6 +174,19 @@ mod tests {
         let fake = FakeCoordinator::with_response(200, "<html>welcome</html>").await;
         let error = fake.client().delete("/x").await.unwrap_err();
         assert!(matches!(error, Error::UnexpectedResponse { status: 200, .. }), "{error}");
+    }
+
+    #[tokio::test]
+    async fn path_with_a_dot_segment_is_not_sent() {
+        let fake = FakeCoordinator::with_response(200, "{}").await;
+        for path in ["/n/entries/..", "/n/entries/.?x=1", "/n/%2E%2e/k", "/n\\..\\k"] {
+            assert!(matches!(fake.client().delete(path).await, Err(Error::InvalidRequest(_))), "{path}");
+        }
+
+        for path in ["/n/...", "/n/..%2Fk", "/n?prefix=/.."] {
+            fake.client().delete(path).await.unwrap();
+            assert!(fake.next_request().await.starts_with(&format!("DELETE {path} ")), "{path}");
+        }
     }
 
     #[tokio::test]

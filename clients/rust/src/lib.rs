@@ -10,6 +10,9 @@
 //! The client never repeats a request that a coordinator may have received. [`Error`] shows whether
 //! a retry is safe, and [`ApiError::retry_after`] how long to wait first.
 //!
+//! `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` select a proxy, except for `localhost` and loopback
+//! addresses.
+//!
 //! # Example
 //!
 //! ```no_run

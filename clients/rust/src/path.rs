@@ -1,7 +1,7 @@
 //! Builds request paths. Names are percent-encoded, because keys can contain any character.
 
 use atoll_proto::{CollectionName, EntryKey, Namespace};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// All but the characters that RFC 3986 calls unreserved.
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -41,6 +41,14 @@ pub fn query(parameters: &[(&str, Option<String>)]) -> String {
     }
 
     if pairs.is_empty() { String::new() } else { format!("?{}", pairs.join("&")) }
+}
+
+/// Returns whether a path has the segment `.` or `..`. URL normalization would turn such a path
+/// into that of another resource, for example from an entry's into its namespace's.
+pub(crate) fn has_dot_segment(path_and_query: &str) -> bool {
+    let path = path_and_query.split(['?', '#']).next().unwrap_or_default();
+    let mut segments = path.split(['/', '\\']).map(|segment| percent_decode_str(segment).decode_utf8_lossy());
+    segments.any(|segment| segment == "." || segment == "..")
 }
 
 #[cfg(test)]

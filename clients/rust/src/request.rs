@@ -5,15 +5,14 @@
 
 use crate::client::Client;
 use crate::error::{BoxError, Error};
+use crate::path::has_dot_segment;
 use crate::response::{Response, StreamingResponse};
+use atoll_common::http::external::Body;
 use atoll_proto::types::limits;
 use bytes::Bytes;
+use futures::Stream;
 use futures::future::BoxFuture;
-use futures::{Stream, TryStreamExt};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
-use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full, StreamBody};
-use hyper::body::Frame;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use std::io;
@@ -42,7 +41,7 @@ pub struct RequestBuilder {
 #[derive(Debug)]
 pub(crate) enum RequestBody {
     Buffered(Bytes),
-    Streaming(UnsyncBoxBody<Bytes, io::Error>),
+    Streaming(Body),
 }
 
 impl RequestBuilder {
@@ -87,8 +86,7 @@ impl RequestBuilder {
     /// Sets a streaming body, but no `Content-Type`. An error in the stream aborts the request, so
     /// the coordinator cannot mistake the body for complete.
     pub fn streaming_body(self, chunks: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Self {
-        let body = StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync();
-        Self { body: RequestBody::Streaming(body), ..self }
+        Self { body: RequestBody::Streaming(Body::wrap_stream(chunks)), ..self }
     }
 
     /// Sends the request and returns a successful JSON response.
@@ -158,6 +156,9 @@ impl RequestBuilder {
         if let Some(error) = self.error {
             return Err(Error::InvalidRequest(error));
         }
+        if has_dot_segment(&self.path) {
+            return Err(Error::InvalidRequest("a name or key must not be `.` or `..`".into()));
+        }
 
         if let Some(timeout) = self.timeout {
             let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
@@ -182,9 +183,9 @@ impl RequestBody {
         }
     }
 
-    pub(crate) fn boxed(self) -> UnsyncBoxBody<Bytes, io::Error> {
+    pub(crate) fn into_body(self) -> Body {
         match self {
-            Self::Buffered(bytes) => Full::new(bytes).map_err(|never| match never {}).boxed_unsync(),
+            Self::Buffered(bytes) => bytes.into(),
             Self::Streaming(body) => body,
         }
     }

@@ -1,10 +1,10 @@
 //! Complete and streaming responses.
 
 use crate::error::{ApiError, Error};
+use atoll_common::http::external::Body;
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode, header};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub struct Response {
 pub struct StreamingResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
-    body: Incoming,
+    body: Body,
     url: Arc<str>,
 }
 
@@ -60,7 +60,7 @@ impl Response {
 }
 
 impl StreamingResponse {
-    pub(crate) fn new(url: Arc<str>, response: http::Response<Incoming>) -> Self {
+    pub(crate) fn new(url: Arc<str>, response: http::Response<Body>) -> Self {
         let (parts, body) = response.into_parts();
         Self { status: parts.status, headers: parts.headers, body, url }
     }

@@ -6,7 +6,8 @@
 //! that process open indefinitely, so a response from the wrong peer drops the connection and the
 //! cached address.
 
-use crate::{ClusterSecret, DnsCache, MaybeTlsConnector, PeerTls, Reloadable, explain_tls_error};
+use crate::http::connector::MaybeTlsConnector;
+use crate::{ClusterSecret, DnsCache, PeerTls, Reloadable, explain_tls_error};
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::index;
 use bytes::Bytes;
@@ -111,7 +112,7 @@ impl InternalClient {
         connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
         connector.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
 
-        let connector = MaybeTlsConnector::for_peers(connector, tls);
+        let connector = MaybeTlsConnector::new(connector, tls);
         Self { connector, pools: Arc::default(), secret: secret.clone(), dns_cache }
     }
 

@@ -23,60 +23,31 @@ use tower::Service;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connects to a URL's host, with or without TLS.
+/// Connects to a coordinator or an agent, with or without TLS.
 #[derive(Debug, Clone)]
-pub struct MaybeTlsConnector {
+pub(crate) struct MaybeTlsConnector {
     http: HttpConnector<DnsCache>,
-    policy: TlsPolicy,
-}
-
-/// Decides which connections use TLS.
-#[derive(Debug, Clone)]
-enum TlsPolicy {
-    /// Use TLS for all connections if certificates are configured, regardless of the URL's scheme.
-    Peers(Option<Reloadable<PeerTls>>),
-    /// Use TLS for `https` URLs only.
-    ByScheme(HttpsSettings),
-}
-
-/// The TLS configuration for `https` URLs.
-#[derive(Debug, Clone, Default)]
-pub struct HttpsSettings {
-    /// `None` if no `https` URL will be used. Connecting to one then fails.
-    pub tls: Option<Arc<ClientConfig>>,
+    tls: Option<Reloadable<PeerTls>>,
 }
 
 impl MaybeTlsConnector {
-    /// Creates a connector for coordinators and agents. If `tls` is set, it uses TLS even for
-    /// `http` URLs, because the catalog of a cluster that was created without TLS still contains
-    /// them.
-    pub fn for_peers(mut http: HttpConnector<DnsCache>, tls: Option<Reloadable<PeerTls>>) -> Self {
+    /// Creates a connector. If `tls` is set, it uses TLS even for `http` URLs, because the catalog
+    /// of a cluster that was created without TLS still contains them.
+    pub(crate) fn new(mut http: HttpConnector<DnsCache>, tls: Option<Reloadable<PeerTls>>) -> Self {
         http.enforce_http(false);
-        Self { http, policy: TlsPolicy::Peers(tls) }
-    }
-
-    /// Creates a connector that uses TLS for `https` URLs only.
-    pub fn by_scheme(mut http: HttpConnector<DnsCache>, tls: HttpsSettings) -> Self {
-        http.enforce_http(false);
-        Self { http, policy: TlsPolicy::ByScheme(tls) }
+        Self { http, tls }
     }
 
     /// Returns the TLS configuration for a URL, or `None` for a plain connection. Fails for an
     /// `https` URL if TLS is not configured.
     fn tls_config_for(&self, uri: &Uri) -> Result<Option<Arc<ClientConfig>>, io::Error> {
-        let is_https = uri.scheme_str() == Some("https");
-        let config_error = |message: &str| io::Error::new(io::ErrorKind::InvalidInput, message.to_owned());
-
-        match &self.policy {
-            TlsPolicy::Peers(Some(peer_tls)) => Ok(Some(Arc::clone(&peer_tls.current().client))),
-            TlsPolicy::Peers(None) if is_https => {
-                Err(config_error("the peer requires TLS, but [tls] is not configured in this process"))
+        match &self.tls {
+            Some(peer_tls) => Ok(Some(Arc::clone(&peer_tls.current().client))),
+            None if uri.scheme_str() == Some("https") => {
+                let message = "the peer requires TLS, but [tls] is not configured in this process";
+                Err(io::Error::new(io::ErrorKind::InvalidInput, message))
             }
-            TlsPolicy::ByScheme(HttpsSettings { tls: None }) if is_https => {
-                Err(config_error("this client has no TLS configuration for https:// URLs"))
-            }
-            TlsPolicy::ByScheme(HttpsSettings { tls }) if is_https => Ok(tls.clone()),
-            TlsPolicy::Peers(None) | TlsPolicy::ByScheme(_) => Ok(None),
+            None => Ok(None),
         }
     }
 }

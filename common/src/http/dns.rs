@@ -94,6 +94,13 @@ impl DnsCache {
         self.entries().entry(host.to_owned()).or_default().cached = Some((vec![address], Instant::now()));
     }
 
+    /// Returns the addresses of `host` with port 0, which a connector replaces with the URL's port.
+    async fn socket_addresses(&self, host: &str) -> io::Result<std::vec::IntoIter<SocketAddr>> {
+        let resolved = self.resolve(host).await?;
+        let addresses: Vec<SocketAddr> = resolved.into_iter().map(|address| SocketAddr::new(address, 0)).collect();
+        Ok(addresses.into_iter())
+    }
+
     fn spawn_lookup(&self, host: &str) -> watch::Receiver<Option<LookupResult>> {
         let (sender, receiver) = watch::channel(None);
         let cache = self.clone();
@@ -144,11 +151,16 @@ impl Service<Name> for DnsCache {
 
     fn call(&mut self, name: Name) -> Self::Future {
         let cache = self.clone();
+        Box::pin(async move { cache.socket_addresses(name.as_str()).await })
+    }
+}
+
+impl reqwest::dns::Resolve for DnsCache {
+    fn resolve(&self, name: reqwest::dns::Name) -> reqwest::dns::Resolving {
+        let cache = self.clone();
         Box::pin(async move {
-            let resolved = cache.resolve(name.as_str()).await?;
-            // The connector replaces port 0 with the URL's port.
-            let addresses: Vec<SocketAddr> = resolved.into_iter().map(|address| SocketAddr::new(address, 0)).collect();
-            Ok(addresses.into_iter())
+            let addresses = cache.socket_addresses(name.as_str()).await?;
+            Ok(Box::new(addresses) as reqwest::dns::Addrs)
         })
     }
 }

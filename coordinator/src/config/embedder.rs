@@ -7,7 +7,6 @@ use schemars::JsonSchema;
 use secrecy::{ExposeSecret, SecretString};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 const DEFAULT_DOCUMENT_CONCURRENCY: usize = 4;
 /// Higher than the default for documents, because a query's call has only one short text.
@@ -120,10 +119,10 @@ impl EmbedderSettings {
     }
 
     /// Reads the CA certificates for an `https` URL.
-    pub(crate) fn tls_config(&self, name: &str) -> Result<Arc<ClientConfig>, ConfigError> {
+    pub(crate) fn tls_config(&self, name: &str) -> Result<ClientConfig, ConfigError> {
         let roots = self.ca_file.clone().map_or(TrustRoots::System, TrustRoots::File);
         let roots = roots.read(&format!("embedders.{name}.ca_file"))?;
-        Ok(Arc::new(client_config(roots, None)))
+        Ok(client_config(roots, None))
     }
 }
 

@@ -3,19 +3,14 @@
 use super::error::EmbedError;
 use crate::config::{ConfigError, EmbedderSettings};
 use crate::routing::error::abbreviate_error;
-use atoll_common::{DnsCache, HttpsSettings, MaybeTlsConnector, explain_tls_error};
+use atoll_common::http::external::ExternalClient;
 use atoll_proto::Vector;
-use bytes::Bytes;
 use http::{HeaderMap, Request, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
 use secrecy::{ExposeSecret, SecretString};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Enough for a call's maximum of 512 vectors, with 4,096 dimensions in indented JSON.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum length of the part of an error response that is quoted.
@@ -23,7 +18,7 @@ const MAX_MESSAGE_CHARS: usize = 300;
 
 /// An endpoint's URL, credentials and connection pool.
 pub(super) struct Endpoint {
-    client: Client<MaybeTlsConnector, Full<Bytes>>,
+    client: ExternalClient,
     url: Uri,
     api_key: Option<SecretString>,
     model: String,
@@ -57,14 +52,8 @@ impl Endpoint {
         let url = settings.parse_url(name)?;
         let tls = if url.scheme_str() == Some("https") { Some(settings.tls_config(name)?) } else { None };
 
-        let mut tcp = HttpConnector::new_with_resolver(DnsCache::default());
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let connector = MaybeTlsConnector::by_scheme(tcp, HttpsSettings { tls });
-        let client = Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector);
-
         Ok(Self {
-            client,
+            client: ExternalClient::new(url.host().unwrap_or_default(), tls),
             url,
             api_key: settings.api_key(name)?,
             model: settings.model.clone(),
@@ -82,11 +71,10 @@ impl Endpoint {
         if let Some(key) = &self.api_key {
             request = request.header(header::AUTHORIZATION, format!("Bearer {}", key.expose_secret()));
         }
-        let request = request.body(Full::from(body)).expect("`load` has validated the URL and the API key");
+        let request = request.body(body.into()).expect("`load` has validated the URL and the API key");
 
-        let response = self.client.request(request).await;
-        let (head, body) =
-            response.map_err(|error| EmbedError::Connection(explain_tls_error(error.into())))?.into_parts();
+        let response = self.client.send(request).await.map_err(|error| EmbedError::Connection(error.into()))?;
+        let (head, body) = response.into_parts();
         let body = match Limited::new(body, MAX_RESPONSE_BYTES).collect().await {
             Ok(body) => body.to_bytes(),
             Err(error) if error.is::<LengthLimitError>() => {

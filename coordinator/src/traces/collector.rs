@@ -1,17 +1,14 @@
 //! The HTTP client through which the OpenTelemetry SDK reaches the collector.
 
 use crate::config::{ConfigError, TracingSettings};
-use atoll_common::{DnsCache, HttpsSettings, MaybeTlsConnector, TrustRoots, client_config, explain_tls_error};
+use atoll_common::http::external::{Body, ExternalClient};
+use atoll_common::{TrustRoots, client_config};
 use atoll_proto::error_chain;
 use bytes::Bytes;
 use http::{Request, Response, Uri};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use http_body_util::{BodyExt, Limited};
 use opentelemetry_http::{HttpClient, HttpError};
 use parking_lot::Mutex;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
@@ -21,12 +18,10 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const WARNING_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
-type PooledClient = Client<MaybeTlsConnector, Full<Bytes>>;
-
 /// Sends the SDK's requests on the Tokio runtime, because the SDK's own thread has none.
 #[derive(Debug)]
 pub(super) struct CollectorClient {
-    client: PooledClient,
+    client: ExternalClient,
     runtime: Handle,
     warned_at: Mutex<Option<Instant>>,
 }
@@ -36,16 +31,12 @@ impl CollectorClient {
     pub(super) fn new(settings: &TracingSettings, url: &Uri) -> Result<Self, ConfigError> {
         let tls = if url.scheme_str() == Some("https") {
             let roots = settings.ca_file.clone().map_or(TrustRoots::System, TrustRoots::File);
-            Some(Arc::new(client_config(roots.read("tracing.ca_file")?, None)))
+            Some(client_config(roots.read("tracing.ca_file")?, None))
         } else {
             None
         };
 
-        let mut tcp = HttpConnector::new_with_resolver(DnsCache::default());
-        tcp.set_nodelay(true);
-        let connector = MaybeTlsConnector::by_scheme(tcp, HttpsSettings { tls });
-        let client = Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector);
-
+        let client = ExternalClient::new(url.host().unwrap_or_default(), tls);
         Ok(Self { client, runtime: Handle::current(), warned_at: Mutex::default() })
     }
 
@@ -75,9 +66,8 @@ impl HttpClient for CollectorClient {
     }
 }
 
-async fn send(client: PooledClient, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-    let response = client.request(request.map(Full::new)).await;
-    let (head, body) = response.map_err(|error| explain_tls_error(error.into()))?.into_parts();
+async fn send(client: ExternalClient, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+    let (head, body) = client.send(request.map(Body::from)).await?.into_parts();
     let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
     Ok(Response::from_parts(head, body.to_bytes()))
 }

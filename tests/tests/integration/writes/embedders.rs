@@ -52,6 +52,27 @@ async fn text_is_embedded_on_every_path_and_failures_store_nothing() {
     cluster.finish(&["failed to embed text"]).await;
 }
 
+/// The server acts as the proxy of a host that does not exist. It cannot answer the requests of
+/// `atoll dev`, so the cluster starts only if requests to loopback addresses bypass the proxy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn embedder_is_called_through_the_proxy() {
+    let proxy = EmbeddingServer::start().await;
+    let options = ClusterOptions::new("embedder_proxy")
+        .env("HTTP_PROXY", proxy.url().trim_end_matches("/v1/embeddings"))
+        .env("NO_PROXY", "")
+        .env("ATOLL__EMBEDDERS__PETS__URL", "http://embedder.invalid/v1/embeddings")
+        .env("ATOLL__EMBEDDERS__PETS__MODEL", "pet-model");
+    let cluster = Cluster::start(options).await;
+    let client = cluster.client();
+
+    client.put("/v1/collections/c", &json!({"dimensions": 3, "embedder": "pets"})).await.expect(201);
+    client.wait_until_active("c").await;
+    client.put(&path("a"), &json!({"value": "cat"})).await.expect(201);
+
+    assert_eq!(proxy.take_inputs(), json!([["cat"]]));
+    cluster.finish(&[]).await;
+}
+
 fn path(key: &str) -> String {
     entry_path("c", "n", key)
 }
