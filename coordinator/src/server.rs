@@ -22,10 +22,9 @@ use crate::routing::failover_retry::{FailoverWaiter, max_waiting_requests};
 use crate::search::{PlannerStatistics, Searcher, SearcherDeps};
 use crate::telemetry::Metrics;
 use crate::traces::TraceExporter;
-use crate::write::{self, ImportSettings, Importer, Writer};
+use crate::write::{self, Importer, Writer};
 use atoll_common::{LogLevel, ServerConfig, TlsListener};
 use atoll_proto::CoordinatorId;
-use atoll_proto::types::limits;
 use atoll_raft::{CatalogNode, FirstStart, NodeStopReason, REJOIN_HINT, RaftSettings, RaftStartError};
 use futures::future::BoxFuture;
 use std::io::ErrorKind;
@@ -63,10 +62,6 @@ const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// 429.
 const MAX_POOL_WAITERS: usize = 256;
 
-/// Number of rows at which an import batch is full.
-const IMPORT_BATCH_ROWS: usize = 1_000;
-/// Size of NDJSON at which an import batch is full.
-const IMPORT_BATCH_BYTES: usize = 8 * 1024 * 1024;
 /// Number of batches that one import writes concurrently. It writes fewer while searches are slow.
 const MAX_IMPORT_BATCHES_IN_FLIGHT: usize = 6;
 
@@ -367,15 +362,6 @@ fn pool_settings(config: &Config, credentials: &Credentials) -> Result<PoolSetti
     })
 }
 
-fn import_settings() -> ImportSettings {
-    ImportSettings {
-        batch_rows: IMPORT_BATCH_ROWS,
-        batch_bytes: IMPORT_BATCH_BYTES,
-        throttle: Arc::new(ImportThrottle::new(MAX_IMPORT_BATCHES_IN_FLIGHT)),
-        max_line_bytes: limits::MAX_IMPORT_LINE_BYTES,
-    }
-}
-
 fn raft_settings(config: &Config, options: &ServeOptions, credentials: &Credentials, restores: bool) -> RaftSettings {
     let ClusterSettings { bootstrap, shards, initial_groups, replicas, .. } = config.cluster;
     let first_start = if !bootstrap {
@@ -487,7 +473,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
     let shared = redis.map(|server| SharedCache::start(server, cipher, metrics.clone()));
     let cache = ResultCache::new(&config.cache, shared.clone(), freshness.clone(), metrics.clone());
 
-    let import_settings = import_settings();
+    let import_throttle = Arc::new(ImportThrottle::new(MAX_IMPORT_BATCHES_IN_FLIGHT));
     let searcher = Searcher::new(SearcherDeps {
         routing_watch: routing_watch.clone(),
         workers: workers.clone(),
@@ -496,7 +482,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         metrics: metrics.clone(),
         cache,
         failover: read_waiter.clone(),
-        import_throttle: Arc::clone(&import_settings.throttle),
+        import_throttle: Arc::clone(&import_throttle),
         embedders: embedders.clone(),
     });
 
@@ -527,7 +513,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         embedders.clone(),
         max_waiting_writes,
     );
-    let importer = Importer::new(&writer, import_settings);
+    let importer = Importer::new(&writer, import_throttle);
 
     let secret = credentials.cluster.clone();
     let cursors = CursorSigner::new(move || secret.accepted());

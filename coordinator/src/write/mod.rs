@@ -66,7 +66,7 @@ use atoll_raft::CatalogNode;
 use capacity::{CapacityChecker, have_committed};
 use combine::WriteCombiner;
 use embed::{VectorSlot, fill_vectors};
-pub use import::{ImportFormat, ImportSettings, ImportState, Importer, check_import_line};
+pub use import::{ImportFormat, ImportState, Importer, check_import_line};
 pub use options::{WriteOptions, WriteSession};
 use parts::WriteItems;
 pub use reference::ReferenceWriter;

@@ -1,6 +1,5 @@
 //! Buffers an import's rows per shard, and decides when a batch is full.
 
-use super::ImportSettings;
 use super::commit_pipeline::IdHashes;
 use super::parse::ParsedLine;
 use crate::fairness::memory::Reservation;
@@ -11,7 +10,10 @@ use atoll_proto::api::entry::{EntryId, NewEntry};
 use atoll_proto::{CollectionSettings, ShardId};
 use std::collections::BTreeMap;
 
-/// A batch is also full once its parsed size reaches this multiple of `batch_bytes`, however short
+/// A batch is full at this many rows, or at this size of NDJSON.
+const MAX_BATCH_ROWS: usize = 1_000;
+const MAX_BATCH_BYTES: usize = 8 * 1024 * 1024;
+/// A batch is also full once its parsed size reaches this multiple of `MAX_BATCH_BYTES`, however short
 /// its text is.
 const TYPICAL_PARSE_EXPANSION: usize = 4;
 /// A batch is also full at this size of text for the text index. Keyword searches analyze the text of
@@ -59,23 +61,23 @@ impl ImportBatch {
         self.rows.push(WriteRow { created_at, restored, ..to_write_row(entry) });
     }
 
-    fn is_full(&self, settings: &ImportSettings) -> bool {
+    fn is_full(&self) -> bool {
         let bytes = self.text_bytes.max(self.memory.bytes() / TYPICAL_PARSE_EXPANSION);
 
-        self.rows.len() >= settings.batch_rows
+        self.rows.len() >= MAX_BATCH_ROWS
             || self.indexed_text_bytes >= MAX_BATCH_INDEXED_TEXT_BYTES
-            || bytes >= settings.batch_bytes
+            || bytes >= MAX_BATCH_BYTES
     }
 }
 
 impl OpenBatches {
     /// Takes the batch to submit, if any, after a row was added to the batch of `shard`.
-    pub(super) fn take_due(&mut self, shard: ShardId, settings: &ImportSettings) -> Option<ImportBatch> {
+    pub(super) fn take_due(&mut self, shard: ShardId) -> Option<ImportBatch> {
         if self.memory_bytes > MAX_BUFFERED_BYTES {
             return self.take_largest();
         }
 
-        let is_full = self.by_shard.get(&shard)?.is_full(settings);
+        let is_full = self.by_shard.get(&shard)?.is_full();
         if is_full { self.take(shard) } else { None }
     }
 

@@ -46,6 +46,7 @@ use atoll_core::routing::retry::WriteKind;
 use atoll_proto::CollectionName;
 use atoll_proto::api::entry::{EntryId, ImportFailure};
 use atoll_proto::api::problem::Problem;
+use atoll_proto::types::limits::MAX_IMPORT_LINE_BYTES;
 use batch::{ImportBatch, MAX_BUFFERED_BYTES, OpenBatches};
 use bytes::Bytes;
 use commit_pipeline::{CommitOutcome, CommitPipeline};
@@ -77,18 +78,6 @@ pub enum ImportFormat {
     Backup,
 }
 
-/// The size and concurrency limits of an import.
-#[derive(Debug, Clone)]
-pub struct ImportSettings {
-    /// The number of rows at which a batch is full.
-    pub batch_rows: usize,
-    /// The NDJSON size at which a batch is full.
-    pub batch_bytes: usize,
-    /// Limits the number of batches in flight.
-    pub throttle: Arc<ImportThrottle>,
-    pub max_line_bytes: usize,
-}
-
 /// The progress of an import.
 #[derive(Debug, Clone, Default)]
 pub struct ImportState {
@@ -104,7 +93,8 @@ pub struct ImportState {
 
 /// Executes imports, and restores of backups.
 pub struct Importer {
-    settings: ImportSettings,
+    /// Limits the number of batches in flight.
+    throttle: Arc<ImportThrottle>,
     routing_watch: RoutingWatch,
     embedders: Arc<Embedders>,
     agents: AgentClient,
@@ -115,9 +105,9 @@ pub struct Importer {
 
 impl Importer {
     /// Creates an importer that shares the caches, locks and wait permits of `writer`.
-    pub fn new(writer: &Writer, settings: ImportSettings) -> Self {
+    pub fn new(writer: &Writer, throttle: Arc<ImportThrottle>) -> Self {
         Self {
-            settings,
+            throttle,
             routing_watch: writer.routing_watch.clone(),
             embedders: writer.embedders.clone(),
             agents: writer.agents.clone(),
@@ -161,7 +151,7 @@ impl Importer {
         state: &mut ImportState,
         on_progress: &mut (impl FnMut(&ImportState) + Send),
     ) -> Result<(), RequestError> {
-        let mut pipeline = CommitPipeline::new(&self.settings.throttle, state, on_progress);
+        let mut pipeline = CommitPipeline::new(&self.throttle, state, on_progress);
         let read = self.read_lines(scope, session, format, body, &mut pipeline).await;
         let committed = pipeline.drain().await;
         read.and(committed)
@@ -177,11 +167,10 @@ impl Importer {
         pipeline: &mut CommitPipeline<'a, impl FnMut(&ImportState) + Send>,
     ) -> Result<(), RequestError> {
         let settings = &scope.collection.settings;
-        let max_line_bytes = self.settings.max_line_bytes;
         let embedding_bytes = if settings.embedder.is_some() { vector_bytes(settings) } else { 0 };
 
         let mut body = pin!(body);
-        let mut lines = LineSplitter::new(max_line_bytes);
+        let mut lines = LineSplitter::new(MAX_IMPORT_LINE_BYTES);
         let mut line_number = 0;
         let mut open_batches = OpenBatches::default();
         let mut input_memory = Reservation::default();
@@ -217,7 +206,7 @@ impl Importer {
                 line_number += 1;
 
                 let InputLine::Complete(line) = line else {
-                    let detail = format!("the line is longer than {max_line_bytes} bytes");
+                    let detail = format!("the line is longer than {MAX_IMPORT_LINE_BYTES} bytes");
                     record_failure(pipeline.state, line_number, Problem::invalid("", detail));
                     continue;
                 };
@@ -257,7 +246,7 @@ impl Importer {
                 batch.push(settings, parsed, line, line_memory);
                 open_batches.memory_bytes += memory_bytes;
 
-                if let Some(batch) = open_batches.take_due(shard, &self.settings) {
+                if let Some(batch) = open_batches.take_due(shard) {
                     self.submit_batch(scope, session, batch, pipeline).await?;
                 }
             }
