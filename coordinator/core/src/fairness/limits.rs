@@ -53,7 +53,7 @@ pub struct WorkerSize {
     /// The pool size, which is at least 2.
     pub connections: usize,
     pub cpus: usize,
-    /// The setting `postgres.queue`.
+    /// The maximum length of a queue.
     pub max_waiters: usize,
 }
 
