@@ -7,8 +7,8 @@
 //! 1. **Prepare** (`batch`, `single`, `update`, `delete`, `import`). Authorize and validate the
 //!    request, and embed its text. A crash leaves nothing behind.
 //! 2. **Route** (`parts`). Divide the write into parts. A part is rejected before it is sent if its
-//!    group lacks a quorum (`quorum_check`, except for imports) or disk space (`capacity`, except for
-//!    deletes).
+//!    group has unsafe settings, lacks a quorum (`quorum_check`, but an import waits) or lacks disk
+//!    space (`capacity`, except for deletes).
 //! 3. **Commit** (`shard`). Send the parts, usually concurrently. Small writes may share a
 //!    transaction (`combine`). A part is retried across shard moves and failovers, and routed again
 //!    after resharding.

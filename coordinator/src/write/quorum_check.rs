@@ -23,19 +23,12 @@ pub(super) fn check_quorum(
     status_cache: &AgentStatusCache,
     target: &ShardTarget,
 ) -> Result<(), RequestError> {
+    check_primary_settings(routing_watch, status_cache, target)?;
+
     let catalog = routing_watch.borrow().catalog.clone();
     let Some(group) = catalog.groups.get(&target.route.group) else { return Ok(()) };
     if target.table.settings.durability != Durability::Quorum {
         return Ok(());
-    }
-
-    let is_unsafe = |issue: &ServerIssue| issue.corrected_seconds_ago.is_none() && issue.kind.blocks_quorum_writes();
-    if status_cache.status(group.primary).is_some_and(|status| status.issues.iter().any(is_unsafe)) {
-        return Err(not_enough_replicas_error(format!(
-            "nothing was written: a PostgreSQL setting on the primary of group {} makes quorum writes unsafe; \
-             `atoll doctor` names the setting",
-            target.route.group_name
-        )));
     }
 
     let Some(state) = &group.replication else { return Ok(()) };
@@ -53,6 +46,33 @@ pub(super) fn check_quorum(
         "this attempt wrote nothing: a write to group {} must reach {} workers, but too few are available; start the \
          workers that are down (`atoll group list`), or see `atoll group accept-loss --help` if their data is lost",
         target.route.group_name, state.write_quorum
+    );
+    Err(not_enough_replicas_error(detail))
+}
+
+/// Fails if `target` requires quorum durability, and a setting on its primary could lose the write
+/// after it was acknowledged. Uses only the cached agent status.
+pub(super) fn check_primary_settings(
+    routing_watch: &RoutingWatch,
+    status_cache: &AgentStatusCache,
+    target: &ShardTarget,
+) -> Result<(), RequestError> {
+    if target.table.settings.durability != Durability::Quorum {
+        return Ok(());
+    }
+
+    let primary = routing_watch.borrow().catalog.groups.get(&target.route.group).map(|group| group.primary);
+    let Some(status) = primary.and_then(|primary| status_cache.status(primary)) else { return Ok(()) };
+
+    let is_unsafe = |issue: &ServerIssue| issue.corrected_seconds_ago.is_none() && issue.kind.blocks_quorum_writes();
+    if !status.issues.iter().any(is_unsafe) {
+        return Ok(());
+    }
+
+    let detail = format!(
+        "this attempt wrote nothing: a PostgreSQL setting on the primary of group {} makes quorum writes unsafe; \
+         `atoll doctor` names the setting",
+        target.route.group_name
     );
     Err(not_enough_replicas_error(detail))
 }

@@ -3,7 +3,7 @@
 
 use super::options::{ShardWriteOptions, WriteOptions, WriteSession};
 use super::parts::{Part, PartOutcome, PartResult, PartRouter, WriteItems};
-use super::quorum_check::check_quorum;
+use super::quorum_check::{check_primary_settings, check_quorum};
 use super::retry::{classify, into_fenced};
 use crate::agents::AgentStatusCache;
 use crate::consistency::FreshnessTracker;
@@ -57,6 +57,11 @@ impl ShardWriter {
     /// Fails if any part's group has too few replicas to acknowledge a write.
     pub(super) fn check_quorum(&self, parts: &[Part]) -> Result<(), RequestError> {
         parts.iter().try_for_each(|part| check_quorum(&self.routing_watch, &self.status_cache, &part.target))
+    }
+
+    /// Fails if a setting on the target's primary makes `quorum` writes unsafe.
+    pub(super) fn check_primary_settings(&self, target: &ShardTarget) -> Result<(), RequestError> {
+        check_primary_settings(&self.routing_watch, &self.status_cache, target)
     }
 
     /// Writes `items` on all of their shards concurrently. Writes nothing if one of their groups has

@@ -374,6 +374,8 @@ impl Importer {
     ) -> Result<PartOutcome<()>, RequestError> {
         let Part { mut target, units, counters } = part;
         self.capacity.check_disk_space(&scope.refresh(&self.routing_watch)?, &target.route)?;
+        // An import waits for missing replicas, so that a standby's restart does not end it.
+        self.shards.check_primary_settings(&target)?;
 
         let rows = select(rows, &units);
         let batch_id = format!("{:032x}", rand::random::<u128>());

@@ -73,9 +73,9 @@ impl GroupFixture {
         signal(worker.agent_pid, Signal::CONT);
     }
 
-    async fn finish(self) {
+    async fn finish(self, provoked: &[&str]) {
         let expected = [DRIFT_CORRECTED_LOG, "restarting the standby", r#""code":"not-enough-replicas""#];
-        self.cluster.finish(&[&expected[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
+        self.cluster.finish(&[&expected[..], provoked, &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
     }
 }
 
@@ -118,7 +118,7 @@ async fn overridden_settings_are_corrected_and_lose_no_acknowledged_write() {
     write_entries(&group.client, "c", &mut acknowledged).await;
     group.crash_primary().await;
     assert_no_lost_writes(&group.client, "c", &acknowledged).await;
-    group.finish().await;
+    group.finish(&["import ended early"]).await;
 }
 
 async fn commit_released_by_alter_system_is_not_acknowledged(group: &GroupFixture) {
@@ -202,6 +202,12 @@ async fn uncorrectable_override_rejects_quorum_writes(group: &GroupFixture) {
     .await;
     group.put("rejected", 2_000).await.expect_problem(503, "not-enough-replicas");
     group.client.get("/v1/collections/c/namespaces/n/entries/rejected").await.expect(404);
+
+    let line = json!({"namespace": "n", "key": "imported", "vector": [1, 0, 0]});
+    let summary = group.client.import("c", format!("{line}\n")).await;
+    assert!(summary.to_string().contains("makes quorum writes unsafe"), "{summary}");
+    group.client.get("/v1/collections/c/namespaces/n/entries/imported").await.expect(404);
+
     std::fs::rename(&target, &link).unwrap();
     poll::until("quorum writes to succeed again", WAIT_TIMEOUT, async || {
         let response = group.put("replicated", 2_000).await;
@@ -237,7 +243,7 @@ async fn standbys_take_over_from_a_primary_with_higher_limits() {
     group.crash_primary().await;
     write_entries(&client, "c", &mut acknowledged).await;
     assert_no_lost_writes(&client, "c", &acknowledged).await;
-    group.finish().await;
+    group.finish(&[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -264,5 +270,5 @@ async fn standby_that_cannot_take_over_is_reported_and_not_in_sync() {
     std::fs::write(standby.data_dir.join("postgresql.conf"), original).unwrap();
     wait_until_healthy(&client).await;
     findings::wait_for_no_errors(&client).await;
-    group.finish().await;
+    group.finish(&[]).await;
 }
