@@ -2,7 +2,7 @@
 
 use crate::catalog::{Catalog, CatalogCommand};
 use crate::failover::merge_diverged;
-use crate::moves::{MoveJob, MoveSide};
+use crate::moves::{MoveJob, MoveSide, MoveSource};
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::catalog_copy::{RecoverRequest, Takeover};
 use atoll_proto::internal::catalog_history::CatalogPosition;
@@ -225,6 +225,15 @@ fn absorb_cutover(catalog: &mut Catalog, id: MoveId, theirs: &MoveJob) {
     let is_same_job = ours.token == theirs.token && ours.sources == theirs.sources && ours.targets == theirs.targets;
     let progress = |job: &MoveJob| (job.phase.has_switched(), job.may_be_retired());
     if !is_same_job || ours.phase.has_switched() || progress(theirs) <= progress(ours) {
+        return;
+    }
+
+    // A later job in `catalog` may have replaced a source. Adopting this one would then undo that job's
+    // switch, or give some rows two owners.
+    let is_placed = |source: &MoveSource| {
+        catalog.placements.get(&source.shard).is_some_and(|placement| placement.generation == source.generation)
+    };
+    if !theirs.sources.iter().all(is_placed) {
         return;
     }
 

@@ -227,6 +227,13 @@ fn choice_between_diverged_copies_keeps_the_cutover_of_a_move() {
     let switched = recover_with(&advanced(&backup, 1, id, &[Fencing, Switching]));
     assert_eq!(switched.moves[&id].phase, Switching);
     assert_eq!(switched.placements[&shard].group, to);
+
+    // In the chosen catalog, a later job has given the shard a newer generation.
+    let mut moved_again = chosen.clone();
+    moved_again.placements.get_mut(&shard).unwrap().generation = Generation(9);
+    let other = advanced(&backup, 1, id, &[Fencing, Switching]);
+    let recovered = recover(&moved_again, &[("w1", &moved_again), ("w2", &other)], from("w1"));
+    assert_eq!(recovered.placements, moved_again.placements);
 }
 
 #[test]
