@@ -130,7 +130,13 @@ impl Client {
             *request.headers_mut() = headers.clone();
 
             let source = match pools[index].send(request).await {
-                Ok(response) => return Ok(StreamingResponse::new(Arc::clone(url), response)),
+                Ok(response) => {
+                    // The coordinator may have executed this request, so only later ones use the next URL.
+                    if is_gateway_error(&response) {
+                        current_url.store((index + 1) % urls.len(), Ordering::Relaxed);
+                    }
+                    return Ok(StreamingResponse::new(Arc::clone(url), response));
+                }
                 Err(SendError::Unreachable(source)) => source,
                 Err(SendError::InvalidUrl(source)) => return Err(Error::InvalidRequest(source)),
                 Err(SendError::ConnectionLost(source)) => return Err(Error::connection_lost(url, source)),
@@ -144,6 +150,14 @@ impl Client {
             }
         }
     }
+}
+
+/// Returns true if a proxy or a load balancer reports that the coordinator did not respond.
+fn is_gateway_error<B>(response: &http::Response<B>) -> bool {
+    let content_type = response.headers().get(http::header::CONTENT_TYPE);
+    let is_from_coordinator = content_type.is_some_and(|value| value == "application/problem+json");
+
+    matches!(response.status().as_u16(), 502..=504) && !is_from_coordinator
 }
 
 #[cfg(test)]
@@ -193,6 +207,18 @@ mod tests {
     async fn closed_port_is_reported_as_unreachable() {
         let client = Client::builder(url_of_closed_port()).build().unwrap();
         assert!(matches!(client.get("/version").await, Err(Error::Unreachable { .. })));
+    }
+
+    #[tokio::test]
+    async fn gateway_error_sends_only_later_requests_to_the_fallback() {
+        let proxy = FakeCoordinator::with_response(502, "<html>no route</html>").await;
+        let fallback = FakeCoordinator::with_response(200, "{}").await;
+        let client = Client::builder(proxy.url()).fallback_url(fallback.url()).build().unwrap();
+
+        client.post("/x", &[1]).await.unwrap_err();
+        client.post("/x", &[2]).await.unwrap();
+
+        assert!(fallback.next_request().await.ends_with("[2]"));
     }
 
     #[tokio::test]
