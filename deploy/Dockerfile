@@ -61,6 +61,10 @@ RUN find proto common text clients coordinator worker-agent -name '*.rs' -exec t
     && rm -rf target
 
 FROM ${BASE_IMAGE} AS coordinator
+# Hosted embedders, trace collectors and Redis servers have certificates from public CAs.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends ca-certificates \
+    && rm -rf /var/lib/apt/lists/*
 # Both images use the same UID, because they share secret files that only the owner can read.
 RUN groupadd --gid 7700 atoll \
     && useradd --uid 7700 --gid 7700 --no-create-home --home-dir /var/lib/atoll --shell /usr/sbin/nologin atoll \
