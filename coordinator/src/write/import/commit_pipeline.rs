@@ -111,12 +111,18 @@ impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
     }
 
     /// Waits for all batches, even after a failure, so that every committed row is counted. Returns
-    /// the first error.
-    pub(super) async fn drain(mut self) -> Result<(), RequestError> {
-        let mut result = Ok(());
+    /// the first error, beginning with that of `result`. An unknown outcome takes precedence, because
+    /// the client would otherwise assume that only the counted rows were written.
+    pub(super) async fn drain(mut self, mut result: Result<(), RequestError>) -> Result<(), RequestError> {
         while !self.in_flight.is_empty() {
-            result = result.and(self.wait_for_commit().await);
+            let committed = self.wait_for_commit().await;
+
+            let is_unknown = matches!(committed, Err(RequestError::OutcomeUnknown { .. }));
+            if result.is_ok() || is_unknown {
+                result = committed;
+            }
         }
+
         result
     }
 }
@@ -125,6 +131,7 @@ impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::postgres::pool::ShardError;
     use futures::FutureExt;
     use serde_json::json;
     use std::time::Duration;
@@ -133,6 +140,20 @@ mod tests {
 
     fn entry(key: &str) -> NewEntry {
         serde_json::from_value(json!({"namespace": "n", "key": key})).unwrap()
+    }
+
+    #[tokio::test]
+    async fn unknown_outcome_of_a_batch_in_flight_replaces_an_earlier_error() {
+        let mut state = ImportState::default();
+        let throttle = ImportThrottle::new(3);
+        let mut pipeline = CommitPipeline::new(&throttle, &mut state, |_: &ImportState| {});
+
+        let cause = Box::new(ShardError::DeadlineExceeded { worker: "w".to_owned() });
+        let commit = async { Err(RequestError::OutcomeUnknown { cause }) };
+        pipeline.submit(IdHashes::default(), Reservation::default(), commit).await.unwrap();
+
+        let result = pipeline.drain(Err(RequestError::invalid("", "truncated"))).await;
+        assert!(matches!(result, Err(RequestError::OutcomeUnknown { .. })), "{result:?}");
     }
 
     #[test]
@@ -192,7 +213,7 @@ mod tests {
             .submit(IdHashes::default(), Reservation::default(), async { Ok((2, Err(RequestError::DeadlineExceeded))) })
             .await
             .unwrap();
-        let mut draining = Box::pin(pipeline.drain());
+        let mut draining = Box::pin(pipeline.drain(Ok(())));
         assert!(draining.as_mut().now_or_never().is_none(), "the second batch is still in flight");
         finish.send(5).unwrap();
         assert!(draining.await.is_err(), "the first error must be returned");

@@ -153,8 +153,7 @@ impl Importer {
     ) -> Result<(), RequestError> {
         let mut pipeline = CommitPipeline::new(&self.throttle, state, on_progress);
         let read = self.read_lines(scope, session, format, body, &mut pipeline).await;
-        let committed = pipeline.drain().await;
-        read.and(committed)
+        pipeline.drain(read).await
     }
 
     /// Reads lines until the stream ends, and submits each batch when it is full.
