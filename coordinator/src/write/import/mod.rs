@@ -397,7 +397,8 @@ impl Importer {
 
             match self.shards.write_with_retry(options, counters.clone(), &target, write).await {
                 Ok(()) => {
-                    throttle_import(&self.agents, scope, &target).await;
+                    // The write may have followed a move or a failover.
+                    throttle_import(&self.agents, scope, &self.shards.refresh_target(target)).await;
                     return Ok(PartOutcome::Finished(IdempotentOutcome::Executed(Vec::new())));
                 }
                 // Under a new ID, rows that may have committed could overwrite later writes.
