@@ -86,9 +86,9 @@ const DEFAULT_EMBEDDING_TIMEOUT: Duration = Duration::from_millis(limits::MAX_DE
 pub fn max_write_lifetime(max_timeout: Duration) -> Duration {
     const SAFETY_MARGIN: Duration = Duration::from_secs(10);
 
-    // A pipelined write has two statements. An import sends its statements one by one, so only one
-    // can be outstanding.
-    let statements = max_timeout.saturating_mul(2).max(import::BATCH_TIMEOUT);
+    // A pipelined batch has up to 3 statements: lock, insert and update. An import sends its statements
+    // one by one, so only one can be outstanding.
+    let statements = max_timeout.saturating_mul(3).max(import::BATCH_TIMEOUT);
     statements.saturating_add(TCP_USER_TIMEOUT + SAFETY_MARGIN)
 }
 
@@ -217,13 +217,13 @@ mod tests {
     }
 
     #[test]
-    fn write_lifetime_covers_imports_and_two_statements() {
-        // 300 s (import batch) or 2 × 200 s, plus 20 s of TCP timeout and a 10 s margin.
+    fn write_lifetime_covers_imports_and_three_statements() {
+        // 300 s (import batch) or 3 × 200 s, plus 20 s of TCP timeout and a 10 s margin.
         let lifetime_s = |seconds| max_write_lifetime(Duration::from_secs(seconds)).as_secs();
         assert_eq!(
             (lifetime_s(60), lifetime_s(200)),
-            (330, 430),
-            "expected the import batch timeout, then two statement timeouts"
+            (330, 630),
+            "expected the import batch timeout, then three statement timeouts"
         );
         assert_eq!(super::max_write_lifetime(Duration::MAX), Duration::MAX);
     }
