@@ -1,7 +1,8 @@
 //! Checks the namespace's quota and the group's disk space before a write that can add data. Deletes
 //! are never rejected, and neither is the retry of a write that has committed.
 //!
-//! The checks use only cached reports, so they cost no round trip and lag by a few seconds.
+//! The checks use only cached reports, so they cost no round trip and lag by a few seconds. Only a
+//! write that fails them and has an idempotency key queries its record, to recognize such a retry.
 
 use super::WriteOptions;
 use super::parts::Part;

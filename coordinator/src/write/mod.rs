@@ -7,8 +7,8 @@
 //! 1. **Prepare** (`batch`, `single`, `update`, `delete`, `import`). Authorize and validate the
 //!    request, and embed its text. A crash leaves nothing behind.
 //! 2. **Route** (`parts`). Divide the write into parts. A part is rejected before it is sent if its
-//!    group has unsafe settings, lacks a quorum (`quorum_check`, but an import waits) or lacks disk
-//!    space (`capacity`, except for deletes).
+//!    group lacks disk space (`capacity`, except for deletes), or cannot provide `quorum` durability
+//!    (`quorum_check`). An import instead commits and waits for missing standbys.
 //! 3. **Commit** (`shard`). Send the parts, usually concurrently. Small writes may share a
 //!    transaction (`combine`). A part is retried across shard moves and failovers, and routed again
 //!    after resharding.
@@ -16,14 +16,16 @@
 //!      back the other transactions.
 //!    - If a primary crashes before it responds, the part's outcome is *unknown*: a failover may keep
 //!      or discard the commit. The coordinator resends such a part only if it is idempotent.
-//! 4. **Respond.** Add each commit's LSN to the session token. A crash loses only the response.
+//! 4. **Respond.** Add each commit's LSN to the session token. A coordinator crash loses only the
+//!    response. A primary crash can still lose a commit that has less than `quorum` durability.
 //!
 //! With an idempotency key, a part stores its outcome in its own transaction. A retry replays the
 //! stored outcomes and executes only the other parts. Without a key, a retry executes every part
-//! again. An import runs these steps for each batch, so a crash leaves some of its batches committed.
+//! again. An import has no key. It runs steps 1 to 3 for each batch, so a crash leaves some of its
+//! batches committed.
 //!
 //! A *reference* collection has a full copy on every group. Its writes take the *writer lock* before
-//! step 2, and are propagated to the other copies before the response. See `reference`.
+//! step 2. Before the response, each other copy has the write or is marked stale. See `reference`.
 //!
 //! A *cutover* is the end of a move, during which the shard rejects writes (it is *fenced*).
 //!

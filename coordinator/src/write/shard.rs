@@ -99,9 +99,9 @@ impl ShardWriter {
         }
     }
 
-    /// Runs one shard's write, and retries it where that is safe and may succeed: after a deadlock,
-    /// once after a connection failure, after a shard move and after a failover. It does not follow a
-    /// resharded shard: the caller checks the error with [`Self::needs_rerouting`].
+    /// Runs one shard's write, and retries it where that is safe and may succeed: after a deadlock, a
+    /// failure to connect, a shard move or a failover. [`retry::decide`] has the rules. It does not
+    /// follow a resharded shard: the caller checks the error with [`Self::needs_rerouting`].
     ///
     /// The write counters in `counters` let the result cache detect the write. They show it as in
     /// progress from before it is sent until its outcome is known. On success, its LSN is added to the

@@ -2,8 +2,8 @@
 //!
 //! A write that certainly had no effect can be sent again. A write with an unknown outcome is sent
 //! again only if it is idempotent, and only in a group that can fail over. That is safe because the
-//! new primary has every acknowledged commit: it either finds the idempotency key and returns the
-//! stored result, or the first attempt had no effect.
+//! write and its idempotency record are one transaction: the new primary either finds the record and
+//! returns the stored result, or has nothing of the first attempt.
 //!
 //! The caller does the waiting, and bounds it by the request's deadline.
 

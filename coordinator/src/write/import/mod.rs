@@ -3,9 +3,10 @@
 //! Invalid or unauthorized lines, and those for a full namespace, are counted and skipped. Valid rows
 //! are buffered per shard, and each full batch is written with `COPY` while reading continues. When
 //! too many batches are in flight or memory is scarce, reading pauses, which applies backpressure to
-//! the client. A batch stays in flight until the shard's index has its rows.
+//! the client. A batch stays in flight until the shard's index has its rows, for up to 10 s.
 //!
-//! Only committed rows count as written, and an interrupted import can be resent in full.
+//! Only confirmed rows count as written, and they need not be a prefix of the input. An interrupted
+//! import can be resent in full, which overwrites later writes to its entries.
 //!
 //! A line passes through `lines`, `memory`, `parse`, `batch` and `commit_pipeline`, in this order.
 
