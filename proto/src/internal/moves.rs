@@ -181,29 +181,29 @@ impl MoveSpec {
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum MoveOperation {
     /// Source: create the marker table, the publication and the replication slot, and grant access.
-    CreatePublication,
+    PrepareSource,
     /// Target: create the schema, the tables without secondary indexes, the marker table and the
     /// subscription.
-    CreateSubscription,
+    CreateCopy,
     /// Target: wait briefly for the initial copy of all tables.
-    WaitForCopy,
+    CopyRows,
     /// Target: build the missing indexes and warm up the vector indexes. Responds when finished.
     BuildIndexes,
     /// Source: write the next marker and return its number.
     WriteMarker,
     /// Target: wait briefly for the command's markers to arrive.
-    WaitForMarker,
+    CatchUp,
     /// Target: pause the subscription at the next marker, take a snapshot there, resume, and
     /// checksum the snapshot in the background. Responds as soon as the pause is set up.
-    PauseAtMarker,
+    FreezeCopy,
     /// Source: write a marker and checksum the tables as of that marker. Returns both.
-    Checksum {
+    ChecksumSource {
         /// The limit on how long writes are blocked while the marker is written.
         max_pause_ms: u32,
     },
-    /// Target: return the checksums that `PauseAtMarker` started. Fails if the subscription paused
+    /// Target: return the checksums that `FreezeCopy` started. Fails if the subscription paused
     /// at a different marker.
-    ChecksumAt,
+    ChecksumCopy,
     /// Source: lock the tables against writes, and write the final marker. The lock is held until
     /// `RetireSchema`.
     Fence {
@@ -223,11 +223,11 @@ pub enum MoveOperation {
     /// Target: roll back a cutover by renaming the copy to the source's schema name.
     UndoTakeOver,
     /// Target: drop the subscription and the marker table.
-    DropSubscription,
+    DropProgress,
     /// Target: drop the copy of a cancelled move.
     DropCopy,
     /// Source: drop the publication, the slot and the marker table, and revoke access.
-    DropPublication,
+    DropMarkers,
     /// Source: drop the retired schema.
     DropRetiredSchema,
 }
@@ -239,13 +239,13 @@ pub struct MoveResponse {
     pub done: bool,
     /// The marker that the operation wrote, or that the checksums refer to.
     pub marker: Option<u64>,
-    /// The checksum of each table, in response to `Checksum` and `ChecksumAt`.
+    /// The checksum of each table, in response to `ChecksumSource` and `ChecksumCopy`.
     pub checksums: Option<Vec<TableChecksum>>,
     /// A human-readable reason why the operation is incomplete.
     pub wait_reason: Option<String>,
     /// How long the fence has blocked writes so far, in response to `Fence`.
     pub lock_held_ms: Option<u64>,
-    /// The subscription's OID, in response to `CreateSubscription`.
+    /// The subscription's OID, in response to `CreateCopy`.
     pub subscription_oid: Option<u32>,
 }
 

@@ -163,7 +163,7 @@ impl MoveExecutor {
 
         let is_cleanup = matches!(
             command.operation,
-            MoveOperation::DropSubscription | MoveOperation::DropCopy | MoveOperation::DropPublication
+            MoveOperation::DropProgress | MoveOperation::DropCopy | MoveOperation::DropMarkers
         );
         if is_cleanup {
             // An earlier command may still be running and holding the move's mutex. Its work is
@@ -219,21 +219,21 @@ impl MoveExecutor {
         command: &MoveCommand,
     ) -> Result<MoveResponse, MoveCommandError> {
         match command.operation {
-            MoveOperation::CreatePublication
+            MoveOperation::PrepareSource
             | MoveOperation::WriteMarker
-            | MoveOperation::Checksum { .. }
+            | MoveOperation::ChecksumSource { .. }
             | MoveOperation::Fence { .. }
             | MoveOperation::RetireSchema
-            | MoveOperation::DropPublication
+            | MoveOperation::DropMarkers
             | MoveOperation::DropRetiredSchema => Box::pin(source::execute(self, resources, session, command)).await,
-            MoveOperation::CreateSubscription
-            | MoveOperation::WaitForCopy
+            MoveOperation::CreateCopy
+            | MoveOperation::CopyRows
             | MoveOperation::BuildIndexes
-            | MoveOperation::WaitForMarker
-            | MoveOperation::PauseAtMarker
-            | MoveOperation::ChecksumAt
+            | MoveOperation::CatchUp
+            | MoveOperation::FreezeCopy
+            | MoveOperation::ChecksumCopy
             | MoveOperation::TakeOver { .. }
-            | MoveOperation::DropSubscription
+            | MoveOperation::DropProgress
             | MoveOperation::DropCopy => Box::pin(target::execute(self, resources, session, command)).await,
             MoveOperation::UndoRetire | MoveOperation::UndoTakeOver => {
                 // Release the fence first. The schemas then either keep their names or get them back
@@ -266,7 +266,7 @@ impl MoveExecutor {
 
         // A restore must find a move in the stored catalog if it finds the move's retired schemas.
         let started_at = CatalogVersion(command.spec.id.0);
-        if command.operation == MoveOperation::CreatePublication && self.applier.lacks_catalog_copy(started_at) {
+        if command.operation == MoveOperation::PrepareSource && self.applier.lacks_catalog_copy(started_at) {
             let reason = "the source has not stored a catalog that contains the move yet".to_owned();
             return Err(MoveCommandError::NotReady { reason });
         }
@@ -372,11 +372,11 @@ fn is_interruptible(command: &MoveCommand) -> bool {
     sql::is_routed(&command.spec)
         && matches!(
             command.operation,
-            MoveOperation::CreateSubscription
-                | MoveOperation::WaitForCopy
-                | MoveOperation::WaitForMarker
-                | MoveOperation::Checksum { .. }
-                | MoveOperation::ChecksumAt
+            MoveOperation::CreateCopy
+                | MoveOperation::CopyRows
+                | MoveOperation::CatchUp
+                | MoveOperation::ChecksumSource { .. }
+                | MoveOperation::ChecksumCopy
                 | MoveOperation::TakeOver { .. }
         )
 }

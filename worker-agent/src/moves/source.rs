@@ -34,7 +34,7 @@ pub(super) async fn execute(
     resources.snapshot_exporter = None;
 
     match command.operation {
-        MoveOperation::CreatePublication => {
+        MoveOperation::PrepareSource => {
             check_no_foreign_objects(executor, session, spec).await?;
             if sql::is_routed(spec) {
                 markers::start(session, spec).await?;
@@ -60,13 +60,13 @@ pub(super) async fn execute(
             executor.worker.status.set_move_lag(spec.id, lag_bytes);
             Ok(MoveResponse { marker: Some(marker), ..MoveResponse::done() })
         }
-        MoveOperation::Checksum { .. } if sql::is_routed(spec) => {
+        MoveOperation::ChecksumSource { .. } if sql::is_routed(spec) => {
             let checksum::ExportedChecksums { marker, checksums, exporter } =
                 checksum::checksum_routed_source(session, &executor.worker, spec).await?;
             resources.snapshot_exporter = Some(exporter);
             Ok(MoveResponse { marker: Some(marker), checksums: Some(checksums), ..MoveResponse::done() })
         }
-        MoveOperation::Checksum { max_pause_ms } => {
+        MoveOperation::ChecksumSource { max_pause_ms } => {
             let max_pause = Duration::from_millis(u64::from(max_pause_ms));
             let (marker, checksums) =
                 checksum::checksum_source(session, &mut resources.connections, &executor.worker, spec, max_pause)
@@ -77,7 +77,7 @@ pub(super) async fn execute(
             acquire_fence(executor, resources, session, command, max_pause_ms).await
         }
         MoveOperation::RetireSchema => retire_schema(resources, session, command).await,
-        MoveOperation::DropPublication => {
+        MoveOperation::DropMarkers => {
             // Release the fence, if it is still held, and close the move's idle connections.
             *resources = MoveResources::default();
             publication::drop_all(session, spec, executor.is_only_move(spec.id)).await?;
@@ -87,16 +87,16 @@ pub(super) async fn execute(
             let dropped = copies::drop_retired(session, spec).await;
             pending_if_locked(dropped, "exports that still read the retired schema must finish")
         }
-        MoveOperation::CreateSubscription
-        | MoveOperation::WaitForCopy
+        MoveOperation::CreateCopy
+        | MoveOperation::CopyRows
         | MoveOperation::BuildIndexes
-        | MoveOperation::WaitForMarker
-        | MoveOperation::PauseAtMarker
-        | MoveOperation::ChecksumAt
+        | MoveOperation::CatchUp
+        | MoveOperation::FreezeCopy
+        | MoveOperation::ChecksumCopy
         | MoveOperation::TakeOver { .. }
         | MoveOperation::UndoRetire
         | MoveOperation::UndoTakeOver
-        | MoveOperation::DropSubscription
+        | MoveOperation::DropProgress
         | MoveOperation::DropCopy => {
             Err(MoveCommandError::NotReady { reason: "the command is not a source operation".to_owned() })
         }

@@ -47,19 +47,19 @@ pub(super) async fn execute(
     let is_routed = sql::is_routed(spec);
     let archiver = executor.archiver.as_deref();
 
-    if command.operation == MoveOperation::CreateSubscription {
+    if command.operation == MoveOperation::CreateCopy {
         check_archive_works(archiver)?;
     }
-    if matches!(command.operation, MoveOperation::CreateSubscription | MoveOperation::WaitForCopy) {
+    if matches!(command.operation, MoveOperation::CreateCopy | MoveOperation::CopyRows) {
         check_disk_reserve(worker.status.disk(&worker.config))?;
     }
 
     match command.operation {
-        MoveOperation::CreateSubscription if is_routed => {
+        MoveOperation::CreateCopy if is_routed => {
             resources.copier.prepare(worker, session, spec).await?;
             Ok(MoveResponse::done())
         }
-        MoveOperation::WaitForCopy if is_routed => {
+        MoveOperation::CopyRows if is_routed => {
             let is_complete = resources.copier.copy_for(worker, session, spec, WAIT_TIMEOUT).await?;
             worker.status.set_move_progress(copies::progress(session, spec).await?);
 
@@ -70,17 +70,17 @@ pub(super) async fn execute(
             let coverage = resources.archive_wait.wait(archiver, session, command.phase_version).await?;
             copy_response(coverage)
         }
-        MoveOperation::WaitForMarker if is_routed => {
+        MoveOperation::CatchUp if is_routed => {
             resources.copier.catch_up(worker, session, command).await?;
 
             // The takeover waits for a standby, which can be far behind after the index builds.
             let is_replicated = schemas::wait_for_async_standby(session, WAIT_TIMEOUT).await?;
             Ok(pending_unless_replicated(is_replicated))
         }
-        // The recorded fencing token rejects a delayed `WaitForMarker`, which could otherwise advance
+        // The recorded fencing token rejects a delayed `CatchUp`, which could otherwise advance
         // the copies beyond the snapshot that the sources are about to export.
-        MoveOperation::PauseAtMarker if is_routed => Ok(MoveResponse::done()),
-        MoveOperation::ChecksumAt if is_routed => {
+        MoveOperation::FreezeCopy if is_routed => Ok(MoveResponse::done()),
+        MoveOperation::ChecksumCopy if is_routed => {
             if !resources.copier.catch_up(worker, session, command).await? {
                 let reason = "the copies are not at the snapshots of the sources' checksums".to_owned();
                 return Err(MoveCommandError::NotReady { reason });
@@ -89,8 +89,8 @@ pub(super) async fn execute(
             let checksums = checksum::checksum_routed_target(&mut resources.connections, worker, spec).await?;
             Ok(MoveResponse { checksums: Some(checksums), ..MoveResponse::done() })
         }
-        MoveOperation::CreateSubscription => create_subscription(executor, session, spec).await,
-        MoveOperation::WaitForCopy => check_initial_copy(executor, resources, session, command).await,
+        MoveOperation::CreateCopy => create_subscription(executor, session, spec).await,
+        MoveOperation::CopyRows => check_initial_copy(executor, resources, session, command).await,
         MoveOperation::BuildIndexes => {
             build_indexes(executor, &mut resources.connections, session, spec).await?;
             for schema in copies::find_all(session, spec).await? {
@@ -98,8 +98,8 @@ pub(super) async fn execute(
             }
             Ok(MoveResponse::done())
         }
-        MoveOperation::WaitForMarker => wait_for_marker(resources, session, command).await,
-        MoveOperation::PauseAtMarker => {
+        MoveOperation::CatchUp => wait_for_marker(resources, session, command).await,
+        MoveOperation::FreezeCopy => {
             if let Some(previous_task) = resources.checksum_task.take() {
                 previous_task.abort();
             }
@@ -108,21 +108,21 @@ pub(super) async fn execute(
             resources.checksum_task = Some(tokio::spawn(paused.checksum()));
             Ok(MoveResponse::done())
         }
-        MoveOperation::ChecksumAt => collect_checksums(resources, command).await,
+        MoveOperation::ChecksumCopy => collect_checksums(resources, command).await,
         MoveOperation::TakeOver { max_pause_ms } => take_over(executor, session, command, max_pause_ms).await,
-        MoveOperation::DropSubscription => drop_subscription(executor, resources, session, command).await,
+        MoveOperation::DropProgress => drop_subscription(executor, resources, session, command).await,
         MoveOperation::DropCopy => {
             copies::drop_all(session, spec).await?;
             Ok(MoveResponse::done())
         }
-        MoveOperation::CreatePublication
+        MoveOperation::PrepareSource
         | MoveOperation::WriteMarker
-        | MoveOperation::Checksum { .. }
+        | MoveOperation::ChecksumSource { .. }
         | MoveOperation::Fence { .. }
         | MoveOperation::RetireSchema
         | MoveOperation::UndoRetire
         | MoveOperation::UndoTakeOver
-        | MoveOperation::DropPublication
+        | MoveOperation::DropMarkers
         | MoveOperation::DropRetiredSchema => {
             Err(MoveCommandError::NotReady { reason: "the command is not a target operation".to_owned() })
         }
@@ -194,7 +194,7 @@ async fn wait_for_marker(
     }
 }
 
-/// Returns the result of the checksum computation that `PauseAtMarker` started.
+/// Returns the result of the checksum computation that `FreezeCopy` started.
 async fn collect_checksums(
     resources: &mut MoveResources,
     command: &MoveCommand,

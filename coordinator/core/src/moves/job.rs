@@ -77,9 +77,9 @@ pub enum CleanupItem {
     RetiredSchema,
     /// The source's publication, replication slot, marker table and privileges. The marker table's
     /// rows are replicated with the shard's, and show how far the target has caught up.
-    Publication,
+    Markers,
     /// The target's subscription and marker table.
-    Subscription,
+    Progress,
     /// The target's copy of the schema, which has the source schema's name until the cutover
     /// renames it. At the switch it becomes the shard, and this item is removed.
     Copy,
@@ -99,8 +99,8 @@ impl CleanupItem {
     /// Returns the side whose servers have the object.
     pub fn side(self) -> MoveSide {
         match self {
-            Self::RetiredSchema | Self::Publication => MoveSide::Source,
-            Self::Subscription | Self::Copy => MoveSide::Target,
+            Self::RetiredSchema | Self::Markers => MoveSide::Source,
+            Self::Progress | Self::Copy => MoveSide::Target,
         }
     }
 }
@@ -198,8 +198,7 @@ impl MoveJob {
 
         match (self.phase, to) {
             (MovePhase::Planned, MovePhase::Preparing) => {
-                next.cleanups =
-                    BTreeSet::from([CleanupItem::Publication, CleanupItem::Subscription, CleanupItem::Copy]);
+                next.cleanups = BTreeSet::from([CleanupItem::Markers, CleanupItem::Progress, CleanupItem::Copy]);
             }
             (MovePhase::Preparing, MovePhase::Copying)
             | (MovePhase::Copying, MovePhase::Indexing)

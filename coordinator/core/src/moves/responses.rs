@@ -16,7 +16,7 @@ pub struct SideResponse {
     pub checksums: Option<Vec<TableChecksum>>,
     /// The first reason for waiting that a group returned.
     pub wait_reason: Option<String>,
-    /// The subscription's OID, in response to `CreateSubscription`.
+    /// The subscription's OID, in response to `CreateCopy`.
     pub subscription_oid: Option<u32>,
 }
 

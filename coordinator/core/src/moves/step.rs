@@ -71,7 +71,7 @@ pub struct PhaseProgress {
     pub subscription: Option<u32>,
     /// The time since this leader started to work on the phase.
     pub phase_ms: u64,
-    /// The value of `phase_ms` at the first response to `WaitForMarker`.
+    /// The value of `phase_ms` at the first response to `CatchUp`.
     pub first_wait_ended_ms: Option<u64>,
     /// The number of consecutive command failures.
     pub failures: u32,
@@ -113,11 +113,11 @@ impl PhaseProgress {
         self.failures = 0;
         self.failing_ms = 0;
 
-        if operation == MoveOperation::WaitForMarker {
+        if operation == MoveOperation::CatchUp {
             self.first_wait_ended_ms.get_or_insert(self.phase_ms + elapsed_ms);
         }
         if !done {
-            self.marker_was_late |= operation == MoveOperation::WaitForMarker;
+            self.marker_was_late |= operation == MoveOperation::CatchUp;
             return;
         }
 
@@ -127,29 +127,29 @@ impl PhaseProgress {
                 self.awaits_markers = true;
                 self.marker_was_late = false;
             }
-            MoveOperation::WaitForMarker => {
+            MoveOperation::CatchUp => {
                 // The duration of this command measures the delay only if it was the first wait.
                 let is_prompt = !self.marker_was_late && elapsed_ms <= CAUGHT_UP_THRESHOLD_MS;
                 self.prompt_markers = if is_prompt { self.prompt_markers + 1 } else { 0 };
                 self.awaits_markers = false;
             }
-            MoveOperation::Checksum { .. } => {
+            MoveOperation::ChecksumSource { .. } => {
                 self.markers = markers;
                 self.source_checksums = checksums;
             }
-            MoveOperation::ChecksumAt => self.target_checksums = checksums,
-            MoveOperation::CreateSubscription => self.subscription = subscription,
-            MoveOperation::CreatePublication
-            | MoveOperation::WaitForCopy
+            MoveOperation::ChecksumCopy => self.target_checksums = checksums,
+            MoveOperation::CreateCopy => self.subscription = subscription,
+            MoveOperation::PrepareSource
+            | MoveOperation::CopyRows
             | MoveOperation::BuildIndexes
-            | MoveOperation::PauseAtMarker
+            | MoveOperation::FreezeCopy
             | MoveOperation::RetireSchema
             | MoveOperation::TakeOver { .. }
             | MoveOperation::UndoRetire
             | MoveOperation::UndoTakeOver
-            | MoveOperation::DropSubscription
+            | MoveOperation::DropProgress
             | MoveOperation::DropCopy
-            | MoveOperation::DropPublication
+            | MoveOperation::DropMarkers
             | MoveOperation::DropRetiredSchema => {}
         }
 
@@ -161,7 +161,7 @@ impl PhaseProgress {
         self.failures += 1;
         self.failing_ms += elapsed_ms.min(MAX_MS_PER_FAILURE);
 
-        self.marker_was_late |= operation == MoveOperation::WaitForMarker;
+        self.marker_was_late |= operation == MoveOperation::CatchUp;
         // A routed copy falls behind until the retry.
         self.prompt_markers = 0;
         self.last_failure = Some(reason);
@@ -200,7 +200,7 @@ pub fn next_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         MovePhase::Planned if progress.may_start => advance_to(MovePhase::Preparing),
         MovePhase::Planned => MoveStep::Wait { ms: 200 },
         MovePhase::Preparing => preparing_step(progress),
-        MovePhase::Copying => first_pending(progress, &[(MoveSide::Target, MoveOperation::WaitForCopy)])
+        MovePhase::Copying => first_pending(progress, &[(MoveSide::Target, MoveOperation::CopyRows)])
             .unwrap_or_else(|| advance_to(MovePhase::Indexing)),
         MovePhase::Indexing => first_pending(progress, &[(MoveSide::Target, MoveOperation::BuildIndexes)])
             .unwrap_or_else(|| advance_to(MovePhase::CatchingUp)),
@@ -232,8 +232,7 @@ fn first_pending(progress: &PhaseProgress, commands: &[(MoveSide, MoveOperation)
 }
 
 fn preparing_step(progress: &PhaseProgress) -> MoveStep {
-    let commands =
-        [(MoveSide::Source, MoveOperation::CreatePublication), (MoveSide::Target, MoveOperation::CreateSubscription)];
+    let commands = [(MoveSide::Source, MoveOperation::PrepareSource), (MoveSide::Target, MoveOperation::CreateCopy)];
     let phase_result = PhaseResult { subscription: progress.subscription, ..PhaseResult::default() };
 
     first_pending(progress, &commands).unwrap_or(MoveStep::Advance(MovePhase::Copying, phase_result))
@@ -271,7 +270,7 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     }
 
     if progress.awaits_markers {
-        return MoveStep::Execute(MoveSide::Target, MoveOperation::WaitForMarker);
+        return MoveStep::Execute(MoveSide::Target, MoveOperation::CatchUp);
     }
 
     let required = if job.is_reshard() && job.verified { PROMPT_MARKERS_BEFORE_CUTOVER } else { 1 };
@@ -312,14 +311,17 @@ fn verifying_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         return advance_to(MovePhase::CatchingUp);
     }
 
-    if !progress.is_completed(MoveOperation::PauseAtMarker) {
-        return MoveStep::Execute(MoveSide::Target, MoveOperation::PauseAtMarker);
+    if !progress.is_completed(MoveOperation::FreezeCopy) {
+        return MoveStep::Execute(MoveSide::Target, MoveOperation::FreezeCopy);
     }
     let Some(source) = &progress.source_checksums else {
-        return MoveStep::Execute(MoveSide::Source, MoveOperation::Checksum { max_pause_ms: job.max_write_pause_ms });
+        return MoveStep::Execute(
+            MoveSide::Source,
+            MoveOperation::ChecksumSource { max_pause_ms: job.max_write_pause_ms },
+        );
     };
     let Some(target) = &progress.target_checksums else {
-        return MoveStep::Execute(MoveSide::Target, MoveOperation::ChecksumAt);
+        return MoveStep::Execute(MoveSide::Target, MoveOperation::ChecksumCopy);
     };
 
     if let Some(mismatch) = describe_mismatch(source, target) {
@@ -374,7 +376,7 @@ fn fencing_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     let max_pause_ms = job.max_write_pause_ms;
     let commands = [
         (MoveSide::Source, MoveOperation::Fence { max_pause_ms }),
-        (MoveSide::Target, MoveOperation::WaitForMarker),
+        (MoveSide::Target, MoveOperation::CatchUp),
         (MoveSide::Source, MoveOperation::RetireSchema),
         (MoveSide::Target, MoveOperation::TakeOver { max_pause_ms }),
     ];
@@ -386,9 +388,9 @@ fn fencing_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
 fn cleanup_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
     debug_assert!(job.phase.has_switched(), "a retired schema is dropped only after the switch");
 
-    let on_target = [(CleanupItem::Subscription, MoveOperation::DropSubscription)];
-    let mut on_source = vec![(CleanupItem::Publication, MoveOperation::DropPublication)];
-    if !job.cleanups.contains(&CleanupItem::Subscription) {
+    let on_target = [(CleanupItem::Progress, MoveOperation::DropProgress)];
+    let mut on_source = vec![(CleanupItem::Markers, MoveOperation::DropMarkers)];
+    if !job.cleanups.contains(&CleanupItem::Progress) {
         // Dropping the subscription proves that every target has responded since the switch. Until
         // then, the retired schema may be the only surviving copy.
         on_source.push((CleanupItem::RetiredSchema, MoveOperation::DropRetiredSchema));
@@ -435,8 +437,8 @@ fn rollback_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
     // The subscription is dropped before the publication if possible, because it creates
     // replication slots for as long as it exists.
     let on_target =
-        [(CleanupItem::Subscription, MoveOperation::DropSubscription), (CleanupItem::Copy, MoveOperation::DropCopy)];
-    let on_source = [(CleanupItem::Publication, MoveOperation::DropPublication)];
+        [(CleanupItem::Progress, MoveOperation::DropProgress), (CleanupItem::Copy, MoveOperation::DropCopy)];
+    let on_source = [(CleanupItem::Markers, MoveOperation::DropMarkers)];
     next_cleanup(job, progress, &on_target, &on_source).or(undo)
 }
 

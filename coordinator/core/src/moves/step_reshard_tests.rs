@@ -40,7 +40,7 @@ fn operations_despite_failures(job: &MoveJob) -> Vec<MoveOperation> {
 fn verified_job_catches_up_again() {
     let (job, mut progress) = (spread(&RESHARD_PHASES[..5]), PhaseProgress::default());
     let operations = [(); 3].map(|()| execute(&job, &mut progress, 5));
-    assert_eq!(operations[2], MoveOperation::ChecksumAt);
+    assert_eq!(operations[2], MoveOperation::ChecksumCopy);
     let verified = PhaseResult { rows: Some(3), ..PhaseResult::default() };
     assert_eq!(next_step(&job, &progress), MoveStep::Advance(MovePhase::CatchingUp, verified));
 }
@@ -50,7 +50,7 @@ fn cutover_requires_consecutive_prompt_markers() {
     let (job, mut progress) = (spread(&RESHARD_PHASES[..6]), PhaseProgress::default());
     for delay_ms in [5, 5, CAUGHT_UP_THRESHOLD_MS + 1, 5, 5, 5] {
         assert_eq!(execute(&job, &mut progress, 5), MoveOperation::WriteMarker);
-        assert_eq!(execute(&job, &mut progress, delay_ms), MoveOperation::WaitForMarker);
+        assert_eq!(execute(&job, &mut progress, delay_ms), MoveOperation::CatchUp);
     }
     assert_eq!(next_step(&job, &progress), advance_to(MovePhase::Fencing));
 }
@@ -67,13 +67,13 @@ fn failed_cutover_restores_sources_before_it_contacts_targets() {
 #[test]
 fn dead_group_does_not_hold_back_rollback_of_other_groups() {
     let job = spread(&[MovePhase::Preparing, MovePhase::Cancelling, MovePhase::Cancelled]);
-    let expected = [MoveOperation::DropSubscription, MoveOperation::DropCopy, MoveOperation::DropPublication];
+    let expected = [MoveOperation::DropProgress, MoveOperation::DropCopy, MoveOperation::DropMarkers];
     assert_eq!(operations_despite_failures(&job), expected);
 }
 
 #[test]
 fn retired_schemas_remain_until_every_target_has_responded() {
-    let expected = [MoveOperation::DropSubscription, MoveOperation::DropPublication];
+    let expected = [MoveOperation::DropProgress, MoveOperation::DropMarkers];
     assert_eq!(operations_despite_failures(&spread(&RESHARD_PHASES)), expected);
 }
 
@@ -90,7 +90,7 @@ fn dead_source_does_not_hold_back_rollback_after_a_cutover() {
     let (early, late) = operations.split_at(MAX_CLEANUP_FAILURES as usize);
     assert!(early.iter().all(|operation| *operation == MoveOperation::UndoRetire));
     assert!(late.windows(2).all(|pair| pair.contains(&MoveOperation::UndoRetire)));
-    for operation in [MoveOperation::DropSubscription, MoveOperation::DropCopy, MoveOperation::DropPublication] {
+    for operation in [MoveOperation::DropProgress, MoveOperation::DropCopy, MoveOperation::DropMarkers] {
         assert!(late.contains(&operation), "{operation:?}");
     }
     assert!(!late.contains(&MoveOperation::DropRetiredSchema));
@@ -100,7 +100,7 @@ fn dead_source_does_not_hold_back_rollback_after_a_cutover() {
 fn catch_up_timeout_starts_when_the_first_marker_arrives() {
     let (job, mut progress) = (spread(&RESHARD_PHASES[..4]), PhaseProgress::default());
     assert_eq!(execute(&job, &mut progress, 5), MoveOperation::WriteMarker);
-    assert_eq!(execute(&job, &mut progress, 2 * CATCH_UP_TIMEOUT_MS), MoveOperation::WaitForMarker);
+    assert_eq!(execute(&job, &mut progress, 2 * CATCH_UP_TIMEOUT_MS), MoveOperation::CatchUp);
     progress.phase_ms = 3 * CATCH_UP_TIMEOUT_MS;
     assert_eq!(execute(&job, &mut progress, 5), MoveOperation::WriteMarker);
     progress.phase_ms += 1;

@@ -49,11 +49,11 @@ fn respond(operation: MoveOperation, marker: &mut u64, hash_sum: &str) -> MoveRe
             *marker += 1;
             MoveResponse { marker: Some(*marker), ..MoveResponse::done() }
         }
-        MoveOperation::Checksum { .. } => {
+        MoveOperation::ChecksumSource { .. } => {
             *marker += 1;
             MoveResponse { marker: Some(*marker), checksums: checksums(), ..MoveResponse::done() }
         }
-        MoveOperation::ChecksumAt => MoveResponse { checksums: checksums(), ..MoveResponse::done() },
+        MoveOperation::ChecksumCopy => MoveResponse { checksums: checksums(), ..MoveResponse::done() },
         _ => MoveResponse::done(),
     }
 }
@@ -122,7 +122,7 @@ fn move_passes_all_phases_and_transfers_ownership() {
     assert_eq!((placement.group, placement.generation), (job.target_group(), Generation(from.generation.0 + 1)));
     let position_of = |operation| commands.iter().position(|(_, other)| *other == operation).unwrap();
     let fence = position_of(MoveOperation::Fence { max_pause_ms: 500 });
-    let checksum = position_of(MoveOperation::Checksum { max_pause_ms: 500 });
+    let checksum = position_of(MoveOperation::ChecksumSource { max_pause_ms: 500 });
     assert!(position_of(MoveOperation::BuildIndexes) < checksum && checksum < fence);
     assert_eq!(
         commands[fence + 2..fence + 4],
@@ -182,7 +182,7 @@ fn target_lost_in_cutover_does_not_block_writes() {
             operation,
             MoveOperation::TakeOver { .. }
                 | MoveOperation::UndoTakeOver
-                | MoveOperation::DropSubscription
+                | MoveOperation::DropProgress
                 | MoveOperation::DropCopy
         );
         attempts += u32::from(to_target && lost);
@@ -218,19 +218,18 @@ fn unresponsive_host_aborts_move_within_minutes() {
     (0..9).for_each(|_| progress.record_failure(MoveOperation::BuildIndexes, "timed out".to_owned(), 36_000));
     assert!(aborts(&progress));
 
-    let cancelling =
-        MoveJob { phase: MovePhase::Cancelling, cleanups: [CleanupItem::Publication].into(), ..job.clone() };
+    let cancelling = MoveJob { phase: MovePhase::Cancelling, cleanups: [CleanupItem::Markers].into(), ..job.clone() };
     let mut progress = PhaseProgress::default();
-    (0..5).for_each(|_| progress.record_failure(MoveOperation::DropPublication, "timed out".to_owned(), 10_000));
-    assert_eq!(next_step(&cancelling, &progress), MoveStep::Execute(MoveSide::Source, MoveOperation::DropPublication));
-    progress.record_failure(MoveOperation::DropPublication, "timed out".to_owned(), 10_000);
+    (0..5).for_each(|_| progress.record_failure(MoveOperation::DropMarkers, "timed out".to_owned(), 10_000));
+    assert_eq!(next_step(&cancelling, &progress), MoveStep::Execute(MoveSide::Source, MoveOperation::DropMarkers));
+    progress.record_failure(MoveOperation::DropMarkers, "timed out".to_owned(), 10_000);
     assert!(matches!(next_step(&cancelling, &progress), MoveStep::Advance(MovePhase::Cancelled, _)));
 }
 
 #[test]
 fn marker_missed_by_first_wait_counts_as_late() {
     let mut progress = PhaseProgress::default();
-    let (wait, done) = (MoveOperation::WaitForMarker, || side_response(MoveResponse::done()));
+    let (wait, done) = (MoveOperation::CatchUp, || side_response(MoveResponse::done()));
     let write_marker = |progress: &mut PhaseProgress| progress.record_response(MoveOperation::WriteMarker, done(), 1);
     write_marker(&mut progress);
     progress.record_response(wait, side_response(MoveResponse::pending(None)), 1_000);
@@ -252,7 +251,7 @@ fn failed_verifications_do_not_consume_cutover_attempts() {
     let (mut verifications, mut fences) = (0, 0);
     let (phases, _) = drive(&mut catalog, MoveId(10), &mut 10, |_, operation| {
         let attempts = match operation {
-            MoveOperation::Checksum { .. } => &mut verifications,
+            MoveOperation::ChecksumSource { .. } => &mut verifications,
             MoveOperation::Fence { .. } => &mut fences,
             _ => return None,
         };
@@ -268,7 +267,7 @@ fn checksum_mismatch_prevents_cutover() {
     let mut catalog = catalog();
     start(&mut catalog, 10, 1);
     let (phases, _) = drive(&mut catalog, MoveId(10), &mut 10, |_, operation| {
-        (operation == MoveOperation::ChecksumAt).then(|| Ok(respond(operation, &mut 0, "2")))
+        (operation == MoveOperation::ChecksumCopy).then(|| Ok(respond(operation, &mut 0, "2")))
     });
     assert!(!phases.contains(&MovePhase::Fencing));
     assert_eq!(phases.last(), Some(&MovePhase::Failed));
@@ -285,13 +284,13 @@ fn cleanup_of_unavailable_target_completes_when_it_returns() {
     let (phases, _) = {
         let mut attempts = 0;
         drive(&mut catalog, MoveId(10), &mut index, |_, operation| {
-            if operation == MoveOperation::WaitForCopy {
+            if operation == MoveOperation::CopyRows {
                 is_down.set(true);
             }
             let to_target = matches!(
                 operation,
-                MoveOperation::WaitForCopy
-                    | MoveOperation::DropSubscription
+                MoveOperation::CopyRows
+                    | MoveOperation::DropProgress
                     | MoveOperation::DropCopy
                     | MoveOperation::BuildIndexes
             );
@@ -313,8 +312,8 @@ fn unavailable_server_delays_only_its_own_cleanup() {
             is_down |= job.phase == phase;
             // Fail the index build to force a rollback, whichever side is down.
             let side = match operation {
-                MoveOperation::DropPublication | MoveOperation::DropRetiredSchema => MoveSide::Source,
-                MoveOperation::DropSubscription | MoveOperation::DropCopy => MoveSide::Target,
+                MoveOperation::DropMarkers | MoveOperation::DropRetiredSchema => MoveSide::Source,
+                MoveOperation::DropProgress | MoveOperation::DropCopy => MoveSide::Target,
                 MoveOperation::BuildIndexes => return is_down.then(|| Err("unreachable".to_owned())),
                 _ => return None,
             };

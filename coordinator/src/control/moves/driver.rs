@@ -244,9 +244,10 @@ fn command_timeout(job: &MoveJob, operation: MoveOperation, phase_ms: u64) -> Du
         return Duration::from_millis(remaining_ms);
     }
 
-    let is_long =
-        matches!(operation, MoveOperation::BuildIndexes | MoveOperation::Checksum { .. } | MoveOperation::ChecksumAt)
-            || (operation == MoveOperation::WaitForMarker && job.is_reshard());
+    let is_long = matches!(
+        operation,
+        MoveOperation::BuildIndexes | MoveOperation::ChecksumSource { .. } | MoveOperation::ChecksumCopy
+    ) || (operation == MoveOperation::CatchUp && job.is_reshard());
 
     if operation == MoveOperation::UndoTakeOver && !job.is_reshard() {
         UNDO_TAKE_OVER_TIMEOUT
@@ -340,7 +341,7 @@ impl MoveDriver {
     /// failure on one group does not interrupt the others.
     async fn execute(&mut self, routing: &RoutingTable, job: &MoveJob, side: MoveSide, operation: MoveOperation) {
         debug_assert!(
-            operation != MoveOperation::RetireSchema || self.progress.completed.contains(&MoveOperation::WaitForMarker),
+            operation != MoveOperation::RetireSchema || self.progress.completed.contains(&MoveOperation::CatchUp),
             "a source is retired only after its last marker has reached the targets"
         );
         debug_assert!(
@@ -357,7 +358,7 @@ impl MoveDriver {
             return sleep(RETRY_DELAY).await;
         };
 
-        if operation == MoveOperation::CreatePublication {
+        if operation == MoveOperation::PrepareSource {
             if let Some(reason) = catalog.check_targets_archive(job) {
                 self.progress.permanent_failure = Some(reason);
                 return;

@@ -112,19 +112,19 @@ impl Moment {
     pub(super) fn failpoint(self, kind: JobKind) -> &'static str {
         match self {
             Self::Planned => "record-preparing",
-            Self::Preparing => "before-create_subscription",
+            Self::Preparing => "before-create_copy",
             Self::Copying if kind == JobKind::Move => "subscribe",
-            Self::Copying => "after-wait_for_copy",
+            Self::Copying => "after-copy_rows",
             Self::Indexing => "index",
-            Self::CatchingUp => "before-wait_for_marker",
-            Self::Verifying => "before-checksum",
+            Self::CatchingUp => "before-catch_up",
+            Self::Verifying => "before-checksum_source",
             Self::Locked => "after-fence",
             Self::Retiring => "before-retire_schema",
             Self::Retired => "after-retire_schema",
             Self::TakenOver => "after-take_over",
             Self::BeforeSwitch => "record-switching",
             Self::Switched => "record-cleaning",
-            Self::Cleaning | Self::Cancelling => "before-drop_publication",
+            Self::Cleaning | Self::Cancelling => "before-drop_markers",
         }
     }
 

@@ -200,7 +200,7 @@ async fn objects_created_during_a_job_survive_it() {
     assert_eq!(sql::rows(&source.dsn, "select key from keys").await, ["a"]);
 
     // A resharding job does the same, here while its new shard goes to a server with a stale schema.
-    let (failpoint, schema) = (Failpoint::arm(cluster, "after-wait_for_copy"), fixture.schema().await);
+    let (failpoint, schema) = (Failpoint::arm(cluster, "after-copy_rows"), fixture.schema().await);
     let split = ReshardRequest::split(*shard).to(&source.group).start(client).await;
     failpoint.wait_until_reached(TIMEOUT).await.unwrap();
     create_objects(target, &schema).await;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 const FAILPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A failpoint in each of the phases `copying`, `verifying`, `fencing` and `switching`.
-const FAILPOINTS: [&str; 4] = ["after-wait_for_copy", "before-checksum", "after-fence", "record-cleaning"];
+const FAILPOINTS: [&str; 4] = ["after-copy_rows", "before-checksum_source", "after-fence", "record-cleaning"];
 /// The collection that stalls a stream. It is read before the other collections of a backup.
 const BALLAST: &str = "ballast";
 /// With 10 kB each, these entries exceed the connection buffers.

@@ -16,11 +16,11 @@ const FAILPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A failpoint in each phase before the switch, and after each step of the cutover.
 const FAILPOINTS: [&str; 9] = [
     "record-preparing",
-    "after-create_subscription",
-    "after-wait_for_copy",
+    "after-create_copy",
+    "after-copy_rows",
     "index",
-    "before-wait_for_marker",
-    "after-checksum",
+    "before-catch_up",
+    "after-checksum_source",
     "after-fence",
     "after-retire_schema",
     "record-switching",
@@ -70,7 +70,7 @@ async fn cancel_in_every_phase(cluster: &Cluster, client: &TestClient, request: 
 
 async fn corrupted_copy_fails_verification(cluster: &Cluster, client: &TestClient) {
     let (layout, entries) = (placements(client).await, stored_entries(client).await);
-    let (id, failpoint) = pause_job(cluster, client, &ReshardRequest::spread(LARGE, 3), "before-checksum").await;
+    let (id, failpoint) = pause_job(cluster, client, &ReshardRequest::spread(LARGE, 3), "before-checksum_source").await;
     reshard::corrupt_copy(cluster, client, COLLECTION, "large-005").await;
     failpoint.release();
     let status = moves::wait_until_finished(client, id).await;

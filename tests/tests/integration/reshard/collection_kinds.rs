@@ -35,7 +35,7 @@ async fn spread_keeps_ephemeral_entries_and_hnsw_indexes() {
     wait_for_hnsw_search(&client, 1).await;
     let mut expected = ephemeral_entries(&client).await;
 
-    let failpoint = Failpoint::arm(&cluster, "before-checksum");
+    let failpoint = Failpoint::arm(&cluster, "before-checksum_source");
     let id = ReshardRequest::spread(LARGE, 2).start(&client).await;
     failpoint.wait_until_reached(TIMEOUT).await.unwrap();
     assert_eq!(sql::rows(&worker.dsn, HNSW_INDEXES_SQL).await.len(), 3, "the source and 2 copies have an index");

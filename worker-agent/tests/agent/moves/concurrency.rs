@@ -65,7 +65,7 @@ async fn finishing_move_does_not_revoke_usage_from_a_starting_move() {
     owner.run("block the last revoke", BLOCK_LAST_REVOKE).await.unwrap();
     let start_next = async {
         wait_for_rows(&owner, BLOCKED_LOCKS, 1).await;
-        agent.run_command(&next_move, 22, MoveOperation::CreatePublication, WAIT_TIMEOUT).await;
+        agent.run_command(&next_move, 22, MoveOperation::PrepareSource, WAIT_TIMEOUT).await;
     };
     let unblock = async {
         wait_for_rows(&owner, BLOCKED_LOCKS, 2).await;
@@ -112,13 +112,13 @@ async fn start_two_moves(fixture: &WorkerFixture) -> (RunningAgent, PgSession, [
     let agent = fixture.start_agent();
     fixture.wait_until_applied(&agent, 2).await;
     for spec in [&first_move, &second_move] {
-        agent.run_command(spec, 20, MoveOperation::CreatePublication, WAIT_TIMEOUT).await;
+        agent.run_command(spec, 20, MoveOperation::PrepareSource, WAIT_TIMEOUT).await;
     }
     (agent, fixture.owner_options().connect(WAIT_TIMEOUT).await.unwrap(), [first_move, second_move])
 }
 
 async fn finish_move(agent: &RunningAgent, spec: &MoveSpec) {
-    agent.run_command(spec, 21, MoveOperation::DropPublication, WAIT_TIMEOUT).await;
+    agent.run_command(spec, 21, MoveOperation::DropMarkers, WAIT_TIMEOUT).await;
 }
 
 async fn wait_for_rows(owner: &PgSession, statement: &str, count: usize) {

@@ -32,11 +32,11 @@ async fn source_commands_commit_synchronously_despite_database_default() {
 
     let (spec, fence) = (move_spec(&fixture, "atoll"), MoveOperation::Fence { max_pause_ms: MAX_PAUSE_MS });
     for operation in [
-        MoveOperation::CreatePublication,
+        MoveOperation::PrepareSource,
         fence,
         MoveOperation::RetireSchema,
         MoveOperation::UndoRetire,
-        MoveOperation::DropPublication,
+        MoveOperation::DropMarkers,
     ] {
         agent.run_command(&spec, 20, operation, WAIT_TIMEOUT).await;
     }

@@ -37,11 +37,11 @@ async fn split_resumes_its_copy_and_follows_every_change() {
     let (low, high) = (namespace_in(0..128), namespace_in(128..256));
     job.sql(&(insert("s0001_g1", &low, 1, 2_500) + &insert("s0001_g1", &high, 1, 2_500))).await;
     job.sql("insert into s0001_g1._idempotency (key, request_hash) values ('done:early', 'a')").await;
-    job.run(10, MoveOperation::CreatePublication, None).await;
-    job.run(10, MoveOperation::CreateSubscription, None).await;
+    job.run(10, MoveOperation::PrepareSource, None).await;
+    job.run(10, MoveOperation::CreateCopy, None).await;
     let copied = "select (select count(*) from s0001_g2.memories) + (select count(*) from s0003_g2.memories)";
     poll::until("the first batch", WAIT_TIMEOUT, async || {
-        let (code, response) = job.agent.send_command(&job.spec, 11, MoveOperation::WaitForCopy).await;
+        let (code, response) = job.agent.send_command(&job.spec, 11, MoveOperation::CopyRows).await;
         if job.count(copied).await > 0 { Ok(()) } else { Err(format!("{code}: {response}")) }
     })
     .await;
@@ -58,7 +58,7 @@ async fn split_resumes_its_copy_and_follows_every_change() {
     assert_eq!(job.count(tombstones).await, 6, "the job needs all tombstones, even for an unindexed collection");
     job.agent.stop();
     let job = Job::start_agent(&fixture, job.spec).await;
-    job.run(11, MoveOperation::WaitForCopy, None).await;
+    job.run(11, MoveOperation::CopyRows, None).await;
     job.run(12, MoveOperation::BuildIndexes, None).await;
 
     // This transaction is in progress at one marker, and commits before the next.
@@ -68,15 +68,15 @@ async fn split_resumes_its_copy_and_follows_every_change() {
     slow_writer.run("write", &slow_write).await.unwrap();
     job.sql(&format!("delete from s0001_g1.memories where key like '3%'; {}", insert("s0001_g1", &high, 30, 39))).await;
     let early = job.run(13, MoveOperation::WriteMarker, None).await["marker"].as_u64();
-    job.run(13, MoveOperation::WaitForMarker, early).await;
+    job.run(13, MoveOperation::CatchUp, early).await;
     slow_writer.run("commit", "commit").await.unwrap();
 
     // Neither a later write nor a repeated wait affects the verification.
-    job.run(14, MoveOperation::PauseAtMarker, None).await;
-    let source = job.run(14, MoveOperation::Checksum { max_pause_ms: MAX_PAUSE_MS }, None).await;
+    job.run(14, MoveOperation::FreezeCopy, None).await;
+    let source = job.run(14, MoveOperation::ChecksumSource { max_pause_ms: MAX_PAUSE_MS }, None).await;
     job.sql("update s0001_g1.memories set value = null, tags = '{late}' where key = '40'").await;
-    job.run(14, MoveOperation::WaitForMarker, early).await;
-    let target = job.run(14, MoveOperation::ChecksumAt, source["marker"].as_u64()).await;
+    job.run(14, MoveOperation::CatchUp, early).await;
+    let target = job.run(14, MoveOperation::ChecksumCopy, source["marker"].as_u64()).await;
     assert_eq!(target["checksums"], source["checksums"]);
     assert_eq!(source["checksums"][0]["rows"], job.count("select count(*) from s0001_g1.memories").await);
 
@@ -89,8 +89,7 @@ async fn split_resumes_its_copy_and_follows_every_change() {
     }
     assert!(job.count(LEFTOVERS).await > 0);
     let spec = MoveSpec { has_switched: true, ..job.spec.clone() };
-    for operation in [MoveOperation::DropSubscription, MoveOperation::DropPublication, MoveOperation::DropRetiredSchema]
-    {
+    for operation in [MoveOperation::DropProgress, MoveOperation::DropMarkers, MoveOperation::DropRetiredSchema] {
         job.agent.run_command(&spec, 16, operation, WAIT_TIMEOUT).await;
     }
     assert_eq!(job.count(LEFTOVERS).await, 0);
@@ -111,9 +110,9 @@ async fn merge_unites_records_and_survives_a_rollback() {
         format!("insert into {schema}._idempotency (key, request_hash, outcome) values ('done:k', 'h', '{outcome}')")
     };
     job.sql(&record("s0001_g1", r#"{"a": 1}"#)).await;
-    job.run(10, MoveOperation::CreatePublication, None).await;
-    job.run(10, MoveOperation::CreateSubscription, None).await;
-    job.run(11, MoveOperation::WaitForCopy, None).await;
+    job.run(10, MoveOperation::PrepareSource, None).await;
+    job.run(10, MoveOperation::CreateCopy, None).await;
+    job.run(11, MoveOperation::CopyRows, None).await;
     job.run(12, MoveOperation::BuildIndexes, None).await;
     job.cut_over(13).await;
     job.run(14, MoveOperation::UndoTakeOver, None).await;
@@ -130,7 +129,7 @@ async fn merge_unites_records_and_survives_a_rollback() {
 
     // Simulate a source that was restored, and that has reused the last marker's number.
     job.sql("update atoll.move_3 set written_at = clock_timestamp()").await;
-    let (code, problem) = job.agent.send_command_at(&job.spec, 15, MoveOperation::WaitForMarker, marker).await;
+    let (code, problem) = job.agent.send_command_at(&job.spec, 15, MoveOperation::CatchUp, marker).await;
     assert!(problem.to_string().contains("has lost a marker"), "{code}: {problem}");
     job.agent.stop();
 }
@@ -141,17 +140,17 @@ async fn emptied_ephemeral_tables_stop_the_job_and_leftovers_are_dropped() {
     let mut job = Job::start(&fixture, &[1], vec![(1, ShardRange::initial(ShardId(1)))]).await;
     job.spec.collections[0].settings.durability = Durability::Ephemeral;
     job.spec.empties_ephemeral = false;
-    job.run(10, MoveOperation::CreatePublication, None).await;
-    job.run(10, MoveOperation::CreateSubscription, None).await;
-    job.run(11, MoveOperation::WaitForCopy, None).await;
+    job.run(10, MoveOperation::PrepareSource, None).await;
+    job.run(10, MoveOperation::CreateCopy, None).await;
+    job.run(11, MoveOperation::CopyRows, None).await;
     let marker = job.run(12, MoveOperation::WriteMarker, None).await["marker"].as_u64();
-    job.run(12, MoveOperation::WaitForMarker, marker).await;
+    job.run(12, MoveOperation::CatchUp, marker).await;
 
     // A crash has the same effect on an unlogged table.
     assert_eq!(job.count("select count(*) from pg_class where relname ~ '^move_' and relpersistence = 'u'").await, 1);
     job.sql("truncate atoll.move_3_sentinel").await;
     let take_over = MoveOperation::TakeOver { max_pause_ms: MAX_PAUSE_MS };
-    for operation in [MoveOperation::WriteMarker, MoveOperation::WaitForMarker, take_over] {
+    for operation in [MoveOperation::WriteMarker, MoveOperation::CatchUp, take_over] {
         let (code, problem) = job.agent.send_command_at(&job.spec, 12, operation, marker).await;
         assert!(problem.to_string().contains("ephemeral tables"), "{operation:?}: {code}: {problem}");
     }
@@ -218,7 +217,7 @@ impl Job {
         }
         // A new leader repeats the commands.
         for _ in 0..2 {
-            for operation in [MoveOperation::WaitForMarker, MoveOperation::RetireSchema, take_over] {
+            for operation in [MoveOperation::CatchUp, MoveOperation::RetireSchema, take_over] {
                 self.run(version, operation, marker).await;
             }
         }

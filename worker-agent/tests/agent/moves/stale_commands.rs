@@ -25,7 +25,7 @@ async fn stale_command_is_rejected_and_changes_nothing() {
     let expected = [spec.replication_name(), spec.retired_schema(&spec.sources[0])];
     assert_eq!(move_objects(&fixture).await, expected);
 
-    for operation in [MoveOperation::UndoRetire, MoveOperation::DropRetiredSchema, MoveOperation::DropPublication] {
+    for operation in [MoveOperation::UndoRetire, MoveOperation::DropRetiredSchema, MoveOperation::DropMarkers] {
         let (code, response) = agent.send_command(&spec, 19, operation).await;
         assert_eq!(code, 409, "{operation:?}: {response}");
     }
@@ -64,7 +64,7 @@ async fn retired_schema_is_restored_without_a_command_if_shard_stays() {
 
 /// Simulates a target that was restored from a snapshot taken before the cutover.
 ///
-/// A successful `DropSubscription` lets the source drop its retired schema. The command therefore
+/// A successful `DropProgress` lets the source drop its retired schema. The command therefore
 /// fails if the target owns the shard but has no record of the cutover.
 #[tokio::test(flavor = "multi_thread")]
 async fn target_without_the_shard_blocks_cleanup_of_the_source() {
@@ -78,7 +78,7 @@ async fn target_without_the_shard_blocks_cleanup_of_the_source() {
     fixture.wait_until_applied(&agent, 25).await;
     // Only the command shows that the target owns the shard.
     let switched_spec = MoveSpec { has_switched: true, ..spec.clone() };
-    let (code, problem) = agent.send_command(&switched_spec, 30, MoveOperation::DropSubscription).await;
+    let (code, problem) = agent.send_command(&switched_spec, 30, MoveOperation::DropProgress).await;
     assert_eq!(code, 503, "the command is ahead of the desired state: {problem}");
 
     // Only the desired state shows that the target owns the shard.
@@ -86,7 +86,7 @@ async fn target_without_the_shard_blocks_cleanup_of_the_source() {
     switched.shards[1].generation = spec.target_generation;
     fixture.coordinator.set_desired(switched);
     fixture.wait_until_applied(&agent, 30).await;
-    let (code, problem) = agent.send_command(&spec, 30, MoveOperation::DropSubscription).await;
+    let (code, problem) = agent.send_command(&spec, 30, MoveOperation::DropProgress).await;
     assert_eq!(code, 503, "{problem}");
     // The error quotes, in backticks, the SQL with which an operator overrides the check.
     let suggested_sql = problem["detail"].as_str().unwrap().split('`').nth(1).unwrap();
@@ -98,7 +98,7 @@ async fn target_without_the_shard_blocks_cleanup_of_the_source() {
         .run("run the suggested statement", suggested_sql)
         .await
         .unwrap();
-    agent.run_command(&spec, 30, MoveOperation::DropSubscription, WAIT_TIMEOUT).await;
+    agent.run_command(&spec, 30, MoveOperation::DropProgress, WAIT_TIMEOUT).await;
     agent.stop();
 }
 
@@ -110,11 +110,9 @@ async fn start_with_retired_schema(fixture: &WorkerFixture) -> (RunningAgent, Mo
     fixture.wait_until_applied(&agent, 2).await;
 
     let spec = move_spec(fixture, "atoll");
-    for operation in [
-        MoveOperation::CreatePublication,
-        MoveOperation::Fence { max_pause_ms: MAX_PAUSE_MS },
-        MoveOperation::RetireSchema,
-    ] {
+    for operation in
+        [MoveOperation::PrepareSource, MoveOperation::Fence { max_pause_ms: MAX_PAUSE_MS }, MoveOperation::RetireSchema]
+    {
         agent.run_command(&spec, 20, operation, WAIT_TIMEOUT).await;
     }
     (agent, spec)

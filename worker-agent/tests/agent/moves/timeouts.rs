@@ -25,7 +25,7 @@ async fn subscription_is_dropped_although_source_is_unresponsive() {
     );
     owner.run("subscribe", &statements).await.unwrap();
 
-    let drop_subscription = agent.run_command(&spec, 20, MoveOperation::DropSubscription, WAIT_TIMEOUT);
+    let drop_subscription = agent.run_command(&spec, 20, MoveOperation::DropProgress, WAIT_TIMEOUT);
     tokio::time::timeout(WAIT_TIMEOUT, drop_subscription).await.unwrap();
     assert!(owner.query("list subscriptions", "select from pg_subscription", &[]).await.unwrap().is_empty());
     agent.stop();
@@ -36,13 +36,13 @@ async fn checksum_timeouts_follow_the_maximum_write_pause() {
     let fixture = WorkerFixture::new("checksum-timeout").await;
     let (agent, owner) = start_agent(&fixture).await;
     let spec = move_spec(&fixture, "atoll");
-    agent.run_command(&spec, 20, MoveOperation::CreatePublication, WAIT_TIMEOUT).await;
+    agent.run_command(&spec, 20, MoveOperation::PrepareSource, WAIT_TIMEOUT).await;
     let blocker = fixture.owner_options().connect(WAIT_TIMEOUT).await.unwrap();
 
     // The agent locks the shard, and then blocks while writing the marker, a row that marks a point
     // in the move's replication stream.
     blocker.run("lock the marker table", &format!("begin; lock table atoll.{}", spec.marker_table())).await.unwrap();
-    let (code, problem) = agent.send_command(&spec, 20, MoveOperation::Checksum { max_pause_ms: 1_500 }).await;
+    let (code, problem) = agent.send_command(&spec, 20, MoveOperation::ChecksumSource { max_pause_ms: 1_500 }).await;
     assert!(problem["detail"].as_str().is_some_and(|detail| detail.contains("within 1.5 s")), "{code}: {problem}");
 
     // With a long maximum pause, the agent waits for a slow writer.
@@ -58,7 +58,7 @@ async fn checksum_timeouts_follow_the_maximum_write_pause() {
         blocker.run("finish the write", "rollback").await.unwrap();
     };
     tokio::join!(
-        agent.run_command(&spec, 20, MoveOperation::Checksum { max_pause_ms: 120_000 }, WAIT_TIMEOUT),
+        agent.run_command(&spec, 20, MoveOperation::ChecksumSource { max_pause_ms: 120_000 }, WAIT_TIMEOUT),
         finish_write
     );
     agent.stop();

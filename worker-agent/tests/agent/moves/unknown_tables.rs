@@ -51,7 +51,7 @@ async fn shard_with_unmanaged_objects_does_not_move() {
     let table = format!("{}.forgotten", spec.sources[0].schema());
     owner.run("create an unmanaged table", &format!("create table {table} (key text)")).await.unwrap();
 
-    let (code, body) = agent.send_command(&spec, 3, MoveOperation::CreatePublication).await;
+    let (code, body) = agent.send_command(&spec, 3, MoveOperation::PrepareSource).await;
     assert!(code == 422 && body.to_string().contains(&format!("table {table}.")), "{code}: {body}");
     // The unmanaged table has no `namespace` column, so counting its rows fails. That must not mark
     // the collections' statistics as failing.
@@ -61,7 +61,7 @@ async fn shard_with_unmanaged_objects_does_not_move() {
     owner.run("move the table out of the shard", &format!("alter table {table} set schema public")).await.unwrap();
     for (create, description, remove) in UNMANAGED_OBJECTS {
         owner.run("create an unmanaged object", create).await.unwrap();
-        let (code, body) = agent.send_command(&spec, 3, MoveOperation::CreatePublication).await;
+        let (code, body) = agent.send_command(&spec, 3, MoveOperation::PrepareSource).await;
         assert!(code == 422 && body.to_string().contains(description), "{create}: {code}: {body}");
         owner.run("drop the unmanaged object", remove).await.unwrap();
     }
@@ -69,7 +69,7 @@ async fn shard_with_unmanaged_objects_does_not_move() {
         .run("create an index, which holds no data of its own", "create index on s0001_g1.memories (value)")
         .await
         .unwrap();
-    let (code, body) = agent.send_command(&spec, 3, MoveOperation::CreatePublication).await;
+    let (code, body) = agent.send_command(&spec, 3, MoveOperation::PrepareSource).await;
     assert_eq!(code, 200, "{body}");
     agent.stop();
 }

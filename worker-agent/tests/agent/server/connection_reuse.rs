@@ -78,7 +78,7 @@ async fn move_connections_are_reused_until_the_agent_loses_the_server() {
                        order by backend_start desc limit 1";
         owner.query_one("find the move's newest backend", newest, &[]).await.unwrap().get::<_, i32>(0)
     };
-    let before = execute(MoveOperation::CreatePublication).await;
+    let before = execute(MoveOperation::PrepareSource).await;
     assert_eq!(execute(MoveOperation::WriteMarker).await, before);
     let move_pids = async || {
         let statement =
@@ -87,7 +87,7 @@ async fn move_connections_are_reused_until_the_agent_loses_the_server() {
     };
     let preconnected = move_pids().await;
     assert_eq!(preconnected.len(), 3, "expected the command connection and the connection pair");
-    execute(MoveOperation::Checksum { max_pause_ms: 60_000 }).await;
+    execute(MoveOperation::ChecksumSource { max_pause_ms: 60_000 }).await;
     assert_eq!(move_pids().await, preconnected);
     let in_transaction =
         "select from pg_stat_activity where application_name = 'atoll-move-3' and xact_start is not null";

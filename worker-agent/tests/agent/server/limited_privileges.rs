@@ -64,7 +64,7 @@ async fn server_without_replication_privilege_is_ready_but_cannot_move_shards() 
     .await;
 
     let spec = move_spec(&fixture, "plain");
-    for (operation, expected_code) in [(MoveOperation::CreatePublication, 500), (MoveOperation::DropPublication, 200)] {
+    for (operation, expected_code) in [(MoveOperation::PrepareSource, 500), (MoveOperation::DropMarkers, 200)] {
         let (code, body) = agent.send_command(&spec, 3, operation).await;
         assert_eq!(code, expected_code, "{operation:?}: {body}");
         let wait_reason = agent.status().await.unwrap().moves.pop().and_then(|progress| progress.wait_reason);

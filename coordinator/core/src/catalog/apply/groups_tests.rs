@@ -115,7 +115,7 @@ fn removal_requires_drained_empty_group_without_open_moves() {
     assert_eq!(expect_rejection(catalog.apply(12, remove(THIRD))), has_move, "pending cleanup blocks the removal");
     let decided_at = catalog.moves[&MoveId(7)].changed_at;
     for (index, cleanup) in
-        (12..).zip([CleanupItem::Publication, CleanupItem::Subscription, CleanupItem::Copy, CleanupItem::RetiredSchema])
+        (12..).zip([CleanupItem::Markers, CleanupItem::Progress, CleanupItem::Copy, CleanupItem::RetiredSchema])
     {
         catalog.apply(index, CatalogCommand::CompleteCleanup { id: MoveId(7), decided_at, cleanup });
     }
@@ -137,7 +137,7 @@ fn pending_cleanup_on_lost_group_does_not_block_removal() {
     advance(&mut catalog, 10, 6, MovePhase::Cancelled);
     assert_eq!(expect_rejection(catalog.apply(11, remove_lost(THIRD))), has_move, "the source has not cleaned up");
     let decided_at = catalog.moves[&MoveId(6)].changed_at;
-    catalog.apply(11, CatalogCommand::CompleteCleanup { id: MoveId(6), decided_at, cleanup: CleanupItem::Publication });
+    catalog.apply(11, CatalogCommand::CompleteCleanup { id: MoveId(6), decided_at, cleanup: CleanupItem::Markers });
     assert_eq!(
         expect_rejection(catalog.apply(12, remove(THIRD))),
         has_move,

@@ -221,7 +221,7 @@ fn switched_job_can_lose_a_source_but_not_a_target() {
     let id = start_reshard(&mut catalog, spread(2));
     advance_job(&mut catalog, id, &RESHARD_PHASES);
     assert_eq!(apply_next(&mut catalog, CatalogCommand::RemoveGroup { id: THIRD, lost: true }), CommandOutcome::Done);
-    assert_eq!(catalog.moves[&id].cleanups, BTreeSet::from([CleanupItem::Subscription]));
+    assert_eq!(catalog.moves[&id].cleanups, BTreeSet::from([CleanupItem::Progress]));
     let spec = catalog.move_spec(id, FIRST).unwrap();
     assert!(spec.sources.is_empty() && spec.source_addresses.is_empty());
 

@@ -228,8 +228,8 @@ fn any_phase() -> impl Strategy<Value = MovePhase> {
 
 fn any_cleanup() -> impl Strategy<Value = CleanupItem> {
     prop::sample::select(vec![
-        CleanupItem::Publication,
-        CleanupItem::Subscription,
+        CleanupItem::Markers,
+        CleanupItem::Progress,
         CleanupItem::Copy,
         CleanupItem::RetiredSchema,
     ])

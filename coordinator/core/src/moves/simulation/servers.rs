@@ -50,7 +50,7 @@ pub(super) struct Host {
     pub(super) fence: Option<(u64, u64)>,
     /// The marker of the fence under which the schemas were retired. `None` if they are not retired.
     retired_marker: Option<u64>,
-    /// The marker and the rows of the snapshot that the last `Checksum` exported.
+    /// The marker and the rows of the snapshot that the last `ChecksumSource` exported.
     pub(super) snapshot: Option<(u64, Rows)>,
 }
 
@@ -213,12 +213,12 @@ impl Host {
         let version = command.phase_version.0;
 
         match command.operation {
-            MoveOperation::CreatePublication => {
+            MoveOperation::PrepareSource => {
                 self.published = command.spec.local_sources().map(|source| (source.shard, source.generation)).collect();
                 self.write_marker();
             }
             MoveOperation::WriteMarker => response.marker = Some(self.write_marker()),
-            MoveOperation::Checksum { .. } => {
+            MoveOperation::ChecksumSource { .. } => {
                 let rows = self.source_rows()?;
                 let marker = self.write_marker();
                 response.marker = Some(marker);
@@ -232,7 +232,7 @@ impl Host {
                 response.marker = self.retired_marker.or(self.fence.map(|(_, marker)| marker));
             }
             MoveOperation::RetireSchema => self.retire(command, bug)?,
-            MoveOperation::DropPublication => {
+            MoveOperation::DropMarkers => {
                 self.published.clear();
                 self.fence = None;
             }

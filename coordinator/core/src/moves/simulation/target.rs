@@ -11,9 +11,9 @@ use atoll_proto::{Generation, GroupId, ShardId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-/// The number of rows that a routed copy reads per `WaitForCopy`.
+/// The number of rows that a routed copy reads per `CopyRows`.
 const BATCH_ROWS: u8 = 8;
-/// The marker that `CreatePublication` writes first.
+/// The marker that `PrepareSource` writes first.
 const FIRST_MARKER: u64 = 1;
 /// The row that corrupts a copy. Clients never write it.
 const CORRUPT_ROW: u8 = 200;
@@ -136,17 +136,17 @@ impl TargetModel {
         let mut done = true;
 
         match command.operation {
-            MoveOperation::CreateSubscription => {
+            MoveOperation::CreateCopy => {
                 for target in spec.local_targets() {
                     self.memory.copies.entry(target.shard).or_default();
                 }
                 self.memory.is_subscribed = true;
                 self.memory.publisher = (!is_routed).then_some(spec.sources[0].group);
             }
-            MoveOperation::WaitForCopy if is_routed => done = self.copy_batch(spec, hosts)?,
-            MoveOperation::WaitForCopy => done = self.memory.applied.is_some(),
+            MoveOperation::CopyRows if is_routed => done = self.copy_batch(spec, hosts)?,
+            MoveOperation::CopyRows => done = self.memory.applied.is_some(),
             MoveOperation::BuildIndexes => {}
-            MoveOperation::WaitForMarker => {
+            MoveOperation::CatchUp => {
                 for (group, marker) in &command.markers {
                     if is_routed && self.arrived(*group) < *marker {
                         let host = &hosts[group];
@@ -155,13 +155,13 @@ impl TargetModel {
                 }
                 return Ok(MoveResponse { done: self.has_arrived(command), ..MoveResponse::default() });
             }
-            MoveOperation::PauseAtMarker => {
+            MoveOperation::FreezeCopy => {
                 self.pause_requested = !is_routed;
                 self.paused_at = None;
                 return Ok(MoveResponse::done());
             }
-            MoveOperation::ChecksumAt if is_routed => return self.checksum_in_snapshots(command, hosts, bug),
-            MoveOperation::ChecksumAt => return self.checksum_at_pause(command),
+            MoveOperation::ChecksumCopy if is_routed => return self.checksum_in_snapshots(command, hosts, bug),
+            MoveOperation::ChecksumCopy => return self.checksum_at_pause(command),
             MoveOperation::TakeOver { .. } if !self.has_arrived(command) => return Ok(MoveResponse::pending(None)),
             MoveOperation::TakeOver { .. } => {
                 self.memory.generation = Some(spec.target_generation);
@@ -171,7 +171,7 @@ impl TargetModel {
                     return Ok(MoveResponse::done());
                 }
             }
-            MoveOperation::DropSubscription => self.memory.is_subscribed = false,
+            MoveOperation::DropProgress => self.memory.is_subscribed = false,
             MoveOperation::DropCopy => self.memory.copies.clear(),
             other => panic!("not a target operation: {other:?}"),
         }
