@@ -368,25 +368,17 @@ async fn move_is_rejected_if_a_server_lacks_capabilities() {
     let (server, source) = TestServer::with_worker("").await;
     let target = FakeAgent::start("w2").await;
     server.register("w2", &target).await;
-    let capable = MoveCapabilities {
-        logical_wal: true,
-        has_move_role: true,
-        can_create_slots: true,
-        names_standbys: true,
-        can_create_subscriptions: true,
-        can_monitor_standbys: true,
-        slots_unbounded: false,
-    };
+    let capable = MoveCapabilities { has_move_role: true, can_monitor_standbys: true };
     for (agent, capabilities, expected) in [
         (
             &target,
-            MoveCapabilities { can_create_subscriptions: false, ..capable },
-            "no shard can move to w2: the agent's user cannot create",
+            MoveCapabilities { can_monitor_standbys: false, ..capable },
+            "no shard can move to w2: the agent's user cannot see the progress of standbys",
         ),
         (
             &source,
-            MoveCapabilities { logical_wal: false, ..capable },
-            "no shard can move from w1: wal_level is not logical; set",
+            MoveCapabilities { has_move_role: false, ..capable },
+            "no shard can move from w1: role atoll_move is missing; grant createrole",
         ),
     ] {
         agent.state.lock().unwrap().move_capabilities = Some(capabilities);

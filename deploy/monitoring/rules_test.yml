@@ -582,12 +582,12 @@ tests:
               summary: The tls certificate on w1 expires in 6d 23h 54m 0s.
               runbook: docs/how-to/runbooks/coordinators.md#atollcertificateexpiring
 
-  # w1 has an active move slot that retains 3 GiB. w2 has an inactive slot that retains 1 GB.
+  # w1 has an active slot that retains 3 GiB. w2 has an inactive slot that retains 1 GB.
   - name: retained WAL and inactive slots alert separately
     interval: 15s
     input_series:
-      - {series: 'postgres_slot_retained_bytes{instance="w1",purpose="move"}', values: "3221225472x160"}
-      - {series: 'postgres_slots_inactive{instance="w1",purpose="move"}', values: "0x160"}
+      - {series: 'postgres_slot_retained_bytes{instance="w1",purpose="other"}', values: "3221225472x160"}
+      - {series: 'postgres_slots_inactive{instance="w1",purpose="other"}', values: "0x160"}
       - {series: 'postgres_slot_retained_bytes{instance="w2",purpose="other"}', values: "1e9x160"}
       - {series: 'postgres_slots_inactive{instance="w2",purpose="other"}', values: "1x160"}
     alert_rule_test:
@@ -596,7 +596,7 @@ tests:
       - eval_time: 6m
         alertname: AtollSlotRetainsWal
         exp_alerts:
-          - exp_labels: {severity: warning, instance: w1, purpose: move}
+          - exp_labels: {severity: warning, instance: w1, purpose: other}
             exp_annotations:
               summary: A replication slot on w1 retains 3GiB of WAL.
               runbook: docs/how-to/runbooks/replication.md#atollslotretainswal
@@ -734,14 +734,12 @@ tests:
               summary: The shared buffer hit ratio on w1 is 93%.
               runbook: docs/how-to/runbooks/postgresql.md#atollbufferhitratiolow
 
-  # A move's subscription is expected to lag until it catches up. AtollStandbyLagHigh covers a
-  # group's standbys.
+  # AtollStandbyLagHigh covers a group's standbys.
   - name: replication lag alerts only for external consumers
     interval: 15s
     input_series:
       - {series: 'postgres_replication_lag_seconds{instance="w1",purpose="other"}', values: "30x20 90x20"}
       - {series: 'postgres_replication_lag_seconds{instance="w2",purpose="other"}', values: "5x40"}
-      - {series: 'postgres_replication_lag_seconds{instance="w3",purpose="move"}', values: "500x40"}
       - {series: 'postgres_replication_lag_seconds{instance="w3",purpose="standby"}', values: "500x40"}
     alert_rule_test:
       - {eval_time: 1m45s, alertname: AtollReplicationLagHigh, exp_alerts: []}

@@ -177,7 +177,6 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     let worker = Arc::new(WorkerContext::new(config, credentials, connect_options, identity_file)?);
     let archiver = Archiver::new(&worker).await?;
     credential_reload::update_expiry_metrics(&worker, server_tls.as_ref());
-    let ca_file = server_tls.as_ref().map(ServerTls::ca_copy_path).or_else(|| worker.config.postgres.ca_file.clone());
     let applier = Arc::new(SchemaApplier::new(Arc::clone(&worker)));
     // A passive worker leaves its server alone until it is the active primary of its group.
     worker.set_passive(member.as_ref().is_some_and(|member| member.has_replication_state()));
@@ -249,7 +248,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     }
 
     let leaving_member = member.clone();
-    let mover = Arc::new(MoveExecutor::new(Arc::clone(&worker), Arc::clone(&applier), ca_file, archiver.clone()));
+    let mover = Arc::new(MoveExecutor::new(Arc::clone(&worker), Arc::clone(&applier), archiver.clone()));
     let scanner = Arc::new(Scanner::new(Arc::clone(&worker), MachineResources::cores() as usize));
     let api =
         http::AgentApiState { worker: Arc::clone(&worker), applier, access, mover, member, drift, scanner, archiver };

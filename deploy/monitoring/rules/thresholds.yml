@@ -35,7 +35,7 @@ groups:
       # Also applies to multixact IDs. Autovacuum freezes rows at an age of 200 million, and
       # PostgreSQL rejects writes at about 2.1 billion.
       - {record: "atoll:threshold", labels: {of: transaction_id_age}, expr: vector(5e8)}
-      # Half of the 4 GB at which a managed server invalidates a slot, which fails the slot's move.
+      # Half of the 4 GB at which a managed server invalidates a slot.
       - {record: "atoll:threshold", labels: {of: slot_retained_bytes}, expr: vector(2e9)}
       - {record: "atoll:threshold", labels: {of: connections_used}, expr: vector(0.9)}
       # The share of dead rows per table kind. The alert also requires the minimum count.

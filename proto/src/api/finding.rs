@@ -160,9 +160,6 @@ pub enum FindingCode {
     StaleSchema,
     /// A worker's server lacks the settings or privileges that shard moves require.
     CannotMoveShards,
-    /// `max_slot_wal_keep_size` is unlimited, so a stalled move could fill a worker's disk with
-    /// WAL.
-    SlotsUnbounded,
     /// The coordinator cannot connect to the shared result cache and is running without it.
     SharedCacheUnused,
 }

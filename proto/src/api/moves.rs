@@ -40,14 +40,15 @@ impl fmt::Display for MoveKind {
     }
 }
 
-/// The phase of a shard move. A successful move goes from `planned` to `done` in this order.
+/// The phase of a shard move. A successful move goes from `planned` to `done` in this order, but
+/// returns to `catching-up` after `verifying`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum MovePhase {
     /// The move has not started yet.
     Planned,
-    /// Logical replication is being set up on the source and the target.
+    /// The source grants access to the shard, and the target creates the empty tables.
     Preparing,
     /// The shard's tables are being copied to the target.
     Copying,
@@ -57,7 +58,7 @@ pub enum MovePhase {
     CatchingUp,
     /// The source and the target are being compared.
     Verifying,
-    /// The cutover: writes are paused while the last changes are replicated and the schemas are
+    /// The cutover: writes are paused while the last changes are copied and the schemas are
     /// renamed.
     Fencing,
     /// Ownership has switched to the target.
@@ -212,8 +213,8 @@ pub struct MoveInfo {
     /// The progress of the index builds on the target. Null before the `indexing` phase and after
     /// the move.
     pub indexes: Option<MoveIndexProgress>,
-    /// The bytes of the source's WAL that the target has not confirmed, as last measured by the
-    /// source's agent. Null while there is no replication slot.
+    /// An upper bound of the source's WAL, in bytes, whose changes the copy lacks, as last measured by
+    /// the source's agent. Null before the move starts and after its cleanup.
     pub lag_bytes: Option<u64>,
     /// The longest write pause of any cutover attempt, including aborted ones, in milliseconds.
     /// Null before the first attempt.

@@ -73,34 +73,22 @@ pub struct PostgresInfo {
 /// The prerequisites of shard moves that a server meets. A managed server meets all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveCapabilities {
-    /// True if `wal_level` is `logical`. Required on the source.
-    pub logical_wal: bool,
-    /// True if [`MOVE_ROLE`] exists and may replicate. Required on the source.
+    /// True if [`MOVE_ROLE`] exists. Required on the source.
     pub has_move_role: bool,
-    /// True if the agent's user may create replication slots. Required on the source.
-    pub can_create_slots: bool,
-    /// False if `synchronous_standby_names` contains `*`, which would let a move's subscription confirm
-    /// commits in place of a standby. Required on the source.
-    pub names_standbys: bool,
-    /// True if the agent's user may create subscriptions. Required on the target.
-    pub can_create_subscriptions: bool,
     /// True if the agent's user can read the standbys' positions in `pg_stat_replication`. Required on
     /// the target, which waits for a standby before the source drops its copy.
     pub can_monitor_standbys: bool,
-    /// True if a slot can retain unlimited WAL (`max_slot_wal_keep_size` is -1). This does not
-    /// prevent moves.
-    pub slots_unbounded: bool,
 }
 
 impl MoveCapabilities {
     /// Returns true if shards can move away from this server.
     pub fn can_be_source(self) -> bool {
-        self.logical_wal && self.has_move_role && self.can_create_slots && self.names_standbys
+        self.has_move_role
     }
 
     /// Returns true if shards can move to this server.
     pub fn can_be_target(self) -> bool {
-        self.can_create_subscriptions && self.can_monitor_standbys
+        self.can_monitor_standbys
     }
 }
 
@@ -414,7 +402,7 @@ pub const EMPTIED_COMMENT: &str = "atoll: recreated empty, without the previous 
 pub const TIME_INDEX_PREDICATE: &str = "version > 0";
 /// The role that coordinators connect as. It can read and write rows, and owns no objects.
 pub const COORDINATOR_ROLE: &str = "atoll_rw";
-/// The role that a move's target uses to connect to the source. It can replicate, and read the
+/// The role that a move's target uses to connect to the source. It can read only the
 /// tables of moves in progress.
 pub const MOVE_ROLE: &str = "atoll_move";
 /// The oldest supported pgvector version. Older versions corrupt HNSW indexes during vacuum.

@@ -1,9 +1,9 @@
 //! Commands that the leader sends to agents during a shard move, and their responses.
 //! `docs/explanation/moves.md` describes the protocol.
 //!
-//! A move copies a shard's schema by logical replication. To track its progress, the source writes
-//! numbered *markers* to a replicated table. Changes arrive in commit order, so a marker on the
-//! target proves that all earlier changes have arrived too.
+//! The target's agent reads the shard's rows from the source. To follow later changes, the source
+//! writes numbered *markers*, each of which stores a snapshot. A marker has *arrived* once the copy
+//! contains every change that its snapshot sees.
 //!
 //! In the *cutover*, the source blocks writes (the *fence*) and *retires* its schema by renaming
 //! it. The target then gives its copy the final name, and the catalog makes the target the owner.
@@ -63,7 +63,8 @@ pub struct MoveSpec {
     pub target_generation: Generation,
     /// The collections that have a table in each shard.
     pub collections: Vec<DesiredCollection>,
-    pub transport: MoveTransport,
+    /// The cluster's initial shard count, which defines the hash ring.
+    pub ring_shards: u32,
     /// If true, the tables of ephemeral collections are recreated empty on the target, because
     /// PostgreSQL does not replicate unlogged tables.
     pub empties_ephemeral: bool,
@@ -95,34 +96,14 @@ pub struct MoveTarget {
     pub range: ShardRange,
 }
 
-/// The technique that carries rows from the sources to the targets.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum MoveTransport {
-    /// A PostgreSQL subscription copies the only source to the only target, on another server.
-    Subscription {
-        /// The target's system identifier. PostgreSQL uses it in the names of table synchronization
-        /// slots (`pg_<subscription>_sync_<table>_<system>`).
-        target_system_id: String,
-        /// The subscription's OID, which is also part of those slot names. `None` until the target
-        /// has reported it.
-        subscription_oid: Option<u32>,
-    },
-    /// Each target's agent reads the sources, and copies the rows that match its shards' ranges.
-    RoutedCopy {
-        /// The cluster's initial shard count, which defines the hash ring.
-        ring_shards: u32,
-    },
-}
-
 /// Returns the name that a move gives to the source's schema at the cutover.
 pub fn retired_schema(id: MoveId, schema: &str) -> String {
     format!("retired_{id}_{schema}")
 }
 
-/// Returns the name of a move's publication, replication slot and subscription.
-pub fn replication_name(id: MoveId) -> String {
-    format!("atoll_move_{id}")
+/// Returns the name of a move's marker table, which is in the schema `atoll`.
+pub fn marker_table(id: MoveId) -> String {
+    format!("move_{id}")
 }
 
 impl MoveSpec {
@@ -146,8 +127,7 @@ impl MoveSpec {
         self.targets.iter().filter(|target| target.group == self.group)
     }
 
-    /// Returns a copy's schema name before the cutover. With a subscription it is the source's name,
-    /// because logical replication matches tables by name.
+    /// Returns a copy's schema name before the cutover.
     pub fn copy_schema(&self, target: &MoveTarget) -> String {
         shard_schema(target.shard, self.copy_generation)
     }
@@ -162,47 +142,37 @@ impl MoveSpec {
         retired_schema(self.id, &source.schema())
     }
 
-    /// Returns the name of the move's publication, replication slot and subscription.
-    pub fn replication_name(&self) -> String {
-        replication_name(self.id)
-    }
-
     /// Returns the name of the marker table, which is in the schema `atoll`.
     pub fn marker_table(&self) -> String {
-        format!("move_{}", self.id)
+        marker_table(self.id)
     }
 }
 
 /// An operation that the source or the target executes. Each can be repeated.
 ///
-/// The descriptions are those of a subscription; `docs/explanation/resharding.md` lists the work of
-/// a routed copy. The serialized names also name the agent's failpoints, such as `before-fence`.
+/// The serialized names also name the agent's failpoints, such as `before-fence`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum MoveOperation {
-    /// Source: create the marker table, the publication and the replication slot, and grant access.
+    /// Source: create the marker table, grant access, and write the first marker.
     PrepareSource,
-    /// Target: create the schema, the tables without secondary indexes, the marker table and the
-    /// subscription.
+    /// Target: create the schema, the tables without secondary indexes, and the progress table.
     CreateCopy,
-    /// Target: wait briefly for the initial copy of all tables.
+    /// Target: continue the initial copy for about a second. Each batch commits with its position.
     CopyRows,
     /// Target: build the missing indexes and warm up the vector indexes. Responds when finished.
     BuildIndexes,
     /// Source: write the next marker and return its number.
     WriteMarker,
-    /// Target: wait briefly for the command's markers to arrive.
+    /// Target: copy the rows that changed since the last arrived marker, so that the command's
+    /// markers arrive.
     CatchUp,
-    /// Target: pause the subscription at the next marker, take a snapshot there, resume, and
-    /// checksum the snapshot in the background. Responds as soon as the pause is set up.
+    /// Target: only record the fencing token, so that no delayed `CatchUp` can advance the copy.
     FreezeCopy,
-    /// Source: write a marker and checksum the tables as of that marker. Returns both.
-    ChecksumSource {
-        /// The limit on how long writes are blocked while the marker is written.
-        max_pause_ms: u32,
-    },
-    /// Target: return the checksums that `FreezeCopy` started. Fails if the subscription paused
-    /// at a different marker.
+    /// Source: export a snapshot, store it in a marker, and checksum the tables in it. Returns the
+    /// marker and the checksums. Writes continue.
+    ChecksumSource,
+    /// Target: catch up to exactly the exported snapshots, and checksum the copy.
     ChecksumCopy,
     /// Source: lock the tables against writes, and write the final marker. The lock is held until
     /// `RetireSchema`.
@@ -220,13 +190,13 @@ pub enum MoveOperation {
     },
     /// Source: roll back a cutover by renaming the retired schema to its original name.
     UndoRetire,
-    /// Target: roll back a cutover by renaming the copy to the source's schema name.
+    /// Target: roll back a cutover by giving the copy its earlier name.
     UndoTakeOver,
-    /// Target: drop the subscription and the marker table.
+    /// Target: drop the progress table. After the switch, also confirm the takeover.
     DropProgress,
     /// Target: drop the copy of a cancelled move.
     DropCopy,
-    /// Source: drop the publication, the slot and the marker table, and revoke access.
+    /// Source: drop the marker table, and revoke access.
     DropMarkers,
     /// Source: drop the retired schema.
     DropRetiredSchema,
@@ -245,8 +215,6 @@ pub struct MoveResponse {
     pub wait_reason: Option<String>,
     /// How long the fence has blocked writes so far, in response to `Fence`.
     pub lock_held_ms: Option<u64>,
-    /// The subscription's OID, in response to `CreateCopy`.
-    pub subscription_oid: Option<u32>,
 }
 
 impl MoveResponse {
@@ -280,7 +248,7 @@ pub struct MoveProgress {
     pub bytes: Option<u64>,
     /// The progress of the copy's index builds. `None` on the source, and before the builds start.
     pub indexes: Option<MoveIndexProgress>,
-    /// The WAL that the target has not confirmed yet. `None` on the target.
+    /// An upper bound of the WAL whose changes the copy lacks. `None` on the target.
     pub lag_bytes: Option<u64>,
     /// A human-readable reason why this side is not making progress.
     pub wait_reason: Option<String>,

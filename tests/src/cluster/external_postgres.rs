@@ -57,6 +57,25 @@ impl ExternalPostgres {
         server
     }
 
+    /// Like [`Self::create`], but the user `atoll` owns the database. That user has only the privileges
+    /// that `docs/how-to/external-postgresql.md` lists.
+    pub async fn create_with_limited_user(cluster: &Cluster, name: &str, port: u16) -> Self {
+        let server = Self::create(cluster, name, port).await;
+
+        let create_role = format!("create role atoll login createrole password $${PASSWORD}$$");
+        for statement in [
+            create_role.as_str(),
+            "grant pg_read_all_stats to atoll",
+            "drop database atoll",
+            "create database atoll owner atoll encoding 'UTF8' template template0",
+        ] {
+            sql::rows(&server.dsn("postgres"), statement).await;
+        }
+
+        sql::rows(&server.dsn("atoll"), "create extension vector").await;
+        server
+    }
+
     /// Creates and starts a streaming standby of this server.
     pub fn create_standby(&self, cluster: &Cluster, name: &str, port: u16) -> Self {
         let standby = Self::prepare_directory(cluster, name, port);

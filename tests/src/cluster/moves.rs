@@ -10,10 +10,7 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Lists the objects and privileges that a move creates on a server and must remove again.
 const LEFTOVERS_SQL: &str = "
-    select 'slot ' || slot_name from pg_replication_slots where not temporary
-    union all select 'publication ' || pubname from pg_publication
-    union all select 'subscription ' || subname from pg_subscription
-    union all select 'schema ' || nspname from pg_namespace where nspname like 'retired%'
+    select 'schema ' || nspname from pg_namespace where nspname like 'retired%'
     union all select 'right to ' || nspname from pg_namespace
                where nspname ~ '^(atoll|s[0-9]{4}_)' and has_schema_privilege('atoll_move', oid, 'usage')
     union all select 'table ' || c.relname from pg_class c join pg_namespace n on n.oid = c.relnamespace

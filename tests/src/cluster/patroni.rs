@@ -93,8 +93,8 @@ impl PatroniCluster {
         }
         let leader = patroni.wait_until_healthy().await;
         for statement in [
-            format!("create role atoll login createrole replication password '{PASSWORD}'").as_str(),
-            "grant pg_create_subscription, pg_read_all_stats to atoll",
+            format!("create role atoll login createrole password '{PASSWORD}'").as_str(),
+            "grant pg_read_all_stats to atoll",
             "create database atoll owner atoll encoding 'UTF8' template template0",
         ] {
             sql::rows(&patroni.dsn(leader, "postgres"), statement).await;
@@ -211,12 +211,9 @@ impl PatroniCluster {
             "ttl": 20, "loop_wait": 2, "retry_timeout": 9,
             "synchronous_mode": true,
             "synchronous_mode_strict": true,
-            "ignore_slots": [{"type": "logical", "database": "atoll", "plugin": "pgoutput"}],
             "postgresql": {
                 "use_pg_rewind": true,
                 "parameters": {
-                    "wal_level": "logical",
-                    "max_slot_wal_keep_size": "4GB",
                     "shared_buffers": "32MB",
                     "unix_socket_directories": "",
                 },

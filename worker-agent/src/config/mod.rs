@@ -118,9 +118,8 @@ pub struct IndexSection {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MovesSection {
-    /// Rate limit in MiB per second for each table that a move copies to this worker. 0 means
-    /// unlimited. A change affects only copies that start later. A move copies up to three tables
-    /// concurrently, a resharding job copies one, and two jobs can run at once.
+    /// Rate limit in MiB per second for the initial copy of each move or resharding job to this
+    /// worker. 0 means unlimited. Two jobs can run at once.
     #[serde(default)]
     pub copy_mb_per_second: u32,
 }

@@ -71,8 +71,7 @@ pub struct PostgresSection {
     /// `verify-full`. With `verify-full`, a managed server rejects unencrypted connections.
     #[serde(default)]
     pub tls: PostgresTlsMode,
-    /// File with the CA certificates that verify the servers' certificates. An external server must
-    /// have the same file at the same path.
+    /// File with the CA certificates that verify the servers' certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
     /// File with the server's certificate, which must be valid for the host advertised to

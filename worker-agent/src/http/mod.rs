@@ -376,7 +376,6 @@ fn move_problem(error: &MoveCommandError) -> Problem {
         MoveCommandError::Stale { .. } => ProblemCode::StalePlan,
         MoveCommandError::WrongCluster => ProblemCode::Forbidden,
         MoveCommandError::NotReady { .. } => ProblemCode::ShardUnavailable,
-        MoveCommandError::Secret(_) => ProblemCode::Internal,
         MoveCommandError::Impossible { .. } => PERMANENT_FAILURE_CODE,
         MoveCommandError::Postgres { source } if source.is_permanent() => PERMANENT_FAILURE_CODE,
         MoveCommandError::Postgres { source } => postgres_problem_code(source),

@@ -1,6 +1,5 @@
 //! The error of a move command.
 
-use crate::config::secret::SecretError;
 use crate::postgres::error::PgError;
 use atoll_proto::MoveId;
 
@@ -18,8 +17,6 @@ pub enum MoveCommandError {
     /// A precondition of the move does not hold, and a retry cannot change that.
     #[error("{reason}")]
     Impossible { reason: String },
-    #[error("failed to read the cluster's PostgreSQL password")]
-    Secret(#[from] SecretError),
     #[error("a move step failed in PostgreSQL")]
     Postgres {
         #[from]

@@ -1,33 +1,28 @@
 //! Validates the leader's move commands, rejects stale ones, and dispatches the rest to the source
 //! or target side.
 //!
-//! A *marker* is a numbered row that the source writes to a replicated table. Its arrival on the
-//! target proves that all earlier changes have arrived. The *fence* is the set of table locks that
-//! blocks the shard's writes during the cutover. The source then *retires* the shard's schema by
-//! renaming it.
+//! A *marker* is a numbered snapshot of the source, up to which the target copies changes. The
+//! *fence* is the set of table locks that blocks the shard's writes during the cutover. The source
+//! then *retires* the shard's schema by renaming it.
 
 use super::archive_wait::ArchiveWait;
 use super::error::MoveCommandError;
-use super::subscription_health::SubscriptionHealth;
 use super::{source, target};
 use crate::archive::Archiver;
-use crate::config::secret::Secret;
 use crate::moves::sql;
 use crate::moves::sql::connection_pair::ConnectionPair;
 use crate::moves::sql::fence::WriteFence;
 use crate::moves::sql::routed::RoutedCopier;
-use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::apply::{ApplyPauseGuard, SchemaApplier};
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;
 use atoll_common::failpoint;
 use atoll_proto::internal::catalog_copy::Takeover;
-use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, MoveSpec, TableChecksum};
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, MoveSpec};
 use atoll_proto::{CatalogVersion, MoveId, error_chain};
 use parking_lot::Mutex as StdMutex;
 use std::collections::HashMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, oneshot, watch};
@@ -44,8 +39,6 @@ const CATALOG_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct MoveExecutor {
     pub(super) worker: Arc<WorkerContext>,
     pub(super) applier: Arc<SchemaApplier>,
-    /// The CA file with which this server verifies a move's source. `None` without TLS.
-    pub(super) ca_file: Option<PathBuf>,
     /// `None` without an `[archive]` section.
     pub(super) archiver: Option<Arc<Archiver>>,
     queues: StdMutex<HashMap<MoveId, Arc<CommandQueue>>>,
@@ -66,16 +59,11 @@ pub(super) struct MoveResources {
     idle_connection: IdleConnection,
     pub(super) connections: ConnectionPair,
     pub(super) fence: Option<HeldFence>,
-    pub(super) checksum_task: Option<ChecksumTask>,
-    pub(super) health: SubscriptionHealth,
-    /// The session of a routed copy's source that keeps the snapshot of its checksums importable.
+    /// The source's session that keeps the snapshot of its checksums importable.
     pub(super) snapshot_exporter: Option<PgSession>,
     pub(super) copier: RoutedCopier,
     pub(super) archive_wait: ArchiveWait,
 }
-
-/// Computes the target's checksums. Returns them with the last marker that their snapshot contains.
-type ChecksumTask = JoinHandle<Result<(u64, Vec<TableChecksum>), PgError>>;
 
 /// A fence that a background task holds until `RetireSchema` arrives or the write pause limit
 /// expires.
@@ -91,13 +79,8 @@ pub(super) struct HeldFence {
 
 impl MoveExecutor {
     /// Creates an executor. It pauses `applier` while it retires a schema or undoes a rename.
-    pub fn new(
-        worker: Arc<WorkerContext>,
-        applier: Arc<SchemaApplier>,
-        ca_file: Option<PathBuf>,
-        archiver: Option<Arc<Archiver>>,
-    ) -> Self {
-        Self { worker, applier, ca_file, archiver, queues: StdMutex::default() }
+    pub fn new(worker: Arc<WorkerContext>, applier: Arc<SchemaApplier>, archiver: Option<Arc<Archiver>>) -> Self {
+        Self { worker, applier, archiver, queues: StdMutex::default() }
     }
 
     /// Executes a command and publishes the outcome in the agent's status.
@@ -143,7 +126,7 @@ impl MoveExecutor {
             Err(MoveCommandError::NotReady { reason } | MoveCommandError::Impossible { reason }) => {
                 Some(reason.clone())
             }
-            Err(error @ (MoveCommandError::Secret(_) | MoveCommandError::Postgres { .. })) => {
+            Err(error @ MoveCommandError::Postgres { .. }) => {
                 Some(format!("the last attempt failed: {}", error_chain(error)))
             }
         };
@@ -221,7 +204,7 @@ impl MoveExecutor {
         match command.operation {
             MoveOperation::PrepareSource
             | MoveOperation::WriteMarker
-            | MoveOperation::ChecksumSource { .. }
+            | MoveOperation::ChecksumSource
             | MoveOperation::Fence { .. }
             | MoveOperation::RetireSchema
             | MoveOperation::DropMarkers
@@ -295,15 +278,6 @@ impl MoveExecutor {
         Arc::clone(queue)
     }
 
-    /// Returns true if this server takes part in no other move.
-    pub(super) fn is_only_move(&self, id: MoveId) -> bool {
-        let desired = self.applier.current().borrow().clone();
-        let is_other = |other: &MoveId| *other != id;
-
-        let queues = self.queues.lock();
-        !queues.keys().any(is_other) && !desired.iter().flat_map(|desired| &desired.moves).any(is_other)
-    }
-
     /// Returns true if the desired state places any target on this server, at the move's target
     /// generation. A generation numbers the shard's placements.
     pub(super) fn is_placed_here(&self, spec: &MoveSpec) -> bool {
@@ -320,11 +294,6 @@ impl MoveExecutor {
     pub(super) async fn pause_schema_applier(&self) -> Result<ApplyPauseGuard, MoveCommandError> {
         let busy = || MoveCommandError::NotReady { reason: "a desired state is being applied".to_owned() };
         self.applier.pause().await.ok_or_else(busy)
-    }
-
-    /// Reads the password of the role that the subscription connects as.
-    pub(super) fn read_password(&self) -> Result<Secret, MoveCommandError> {
-        Ok(Secret::read(&self.worker.config.postgres_password_file)?)
     }
 }
 
@@ -366,19 +335,18 @@ impl HeldFence {
 
 /// Returns true if a command of a later phase interrupts `command`.
 ///
-/// These steps of a routed copy can take long, or wait for another server. On a group that is also
+/// These steps can take long, or wait for another server. On a group that is also
 /// a source, they would delay the rollback of a cutover, and with it the shard's writes.
 fn is_interruptible(command: &MoveCommand) -> bool {
-    sql::is_routed(&command.spec)
-        && matches!(
-            command.operation,
-            MoveOperation::CreateCopy
-                | MoveOperation::CopyRows
-                | MoveOperation::CatchUp
-                | MoveOperation::ChecksumSource { .. }
-                | MoveOperation::ChecksumCopy
-                | MoveOperation::TakeOver { .. }
-        )
+    matches!(
+        command.operation,
+        MoveOperation::CreateCopy
+            | MoveOperation::CopyRows
+            | MoveOperation::CatchUp
+            | MoveOperation::ChecksumSource
+            | MoveOperation::ChecksumCopy
+            | MoveOperation::TakeOver { .. }
+    )
 }
 
 /// Returns the name of the failpoint before or after a step, such as `before-fence`.

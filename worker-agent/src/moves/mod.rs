@@ -1,5 +1,5 @@
-//! The agent's side of a shard move, which copies a shard to another group by logical replication,
-//! and of a resharding job, which is a move with several sources or targets and a routed copy.
+//! The agent's side of a shard move, which copies a shard to another group, and of a resharding job,
+//! which is a move with several sources or targets.
 //!
 //! The leader drives the move, and sends one command per step. `executor` rejects a stale command
 //! by its fencing token, and passes any other to `source` or `target`, which run the statements in
@@ -11,7 +11,6 @@ mod error;
 mod executor;
 mod source;
 pub mod sql;
-mod subscription_health;
 mod target;
 
 pub use error::MoveCommandError;

@@ -1,23 +1,20 @@
 //! Executes move commands on the source, the group that owns the shard until the cutover.
 //!
-//! A move copies the shard by logical replication. A *marker* is a numbered row in a replicated
-//! table: once it reaches the target, so have all earlier changes. In the cutover, the source takes
-//! the *fence*, a transaction whose table locks block writes, and writes a final marker. It then
-//! *retires* the shard's schema by renaming it, so that writers with a stale route fail.
+//! The source lets the targets read its tables, and writes *markers*: numbered snapshots, up to which
+//! the targets copy its changes. In the cutover, the source takes the *fence*, a transaction whose
+//! table locks block writes, and writes a final marker. It then *retires* the shard's schema by
+//! renaming it, so that writers with a stale route fail.
 //!
-//! In a resharding job, each command applies to all of this group's sources, and a marker holds a
-//! snapshot instead.
+//! Each command applies to all of the job's sources on this group.
 
 use super::error::MoveCommandError;
 use super::executor::{HeldFence, MoveExecutor, MoveResources};
-use crate::moves::sql;
 use crate::moves::sql::fence::WriteFence;
 use crate::moves::sql::routed::markers;
-use crate::moves::sql::{checksum, copies, publication, schemas};
+use crate::moves::sql::{checksum, copies, schemas};
 use crate::postgres::error::PgError;
-use crate::postgres::move_slots;
 use crate::postgres::session::PgSession;
-use crate::schema::sql::foreign_objects;
+use crate::schema::sql::{foreign_objects, move_records};
 use atoll_proto::Distribution;
 use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, MoveSpec};
 use std::time::Duration;
@@ -36,41 +33,24 @@ pub(super) async fn execute(
     match command.operation {
         MoveOperation::PrepareSource => {
             check_no_foreign_objects(executor, session, spec).await?;
-            if sql::is_routed(spec) {
-                markers::start(session, spec).await?;
-                resources.connections.preconnect(&executor.worker, spec).await;
-                return Ok(MoveResponse::done());
-            }
+            markers::start(session, spec).await?;
 
-            // Creating a slot waits for all write transactions on this server, including the
-            // initial copy of an incoming shard. A lock timeout is therefore not a failure.
-            let (created, ()) = tokio::join!(
-                publication::create(session, spec),
-                resources.connections.preconnect(&executor.worker, spec)
-            );
-            pending_if_locked(created, "older transactions on the source must finish")
+            resources.connections.preconnect(&executor.worker, spec).await;
+            Ok(MoveResponse::done())
         }
         MoveOperation::WriteMarker => {
-            if sql::is_routed(spec) {
-                markers::check_change_tracking(session, spec).await?;
-            }
+            markers::check_change_tracking(session, spec).await?;
+            let marker = markers::write(session, spec, None).await?;
 
-            let marker = sql::write_marker(session, spec).await?;
-            let lag_bytes = move_slots::lag_bytes(session, spec.id).await?;
+            let lag_bytes = move_records::lag_bytes(session, spec.id).await?;
             executor.worker.status.set_move_lag(spec.id, lag_bytes);
             Ok(MoveResponse { marker: Some(marker), ..MoveResponse::done() })
         }
-        MoveOperation::ChecksumSource { .. } if sql::is_routed(spec) => {
+        MoveOperation::ChecksumSource => {
             let checksum::ExportedChecksums { marker, checksums, exporter } =
-                checksum::checksum_routed_source(session, &executor.worker, spec).await?;
+                checksum::checksum_sources(session, &executor.worker, spec).await?;
+
             resources.snapshot_exporter = Some(exporter);
-            Ok(MoveResponse { marker: Some(marker), checksums: Some(checksums), ..MoveResponse::done() })
-        }
-        MoveOperation::ChecksumSource { max_pause_ms } => {
-            let max_pause = Duration::from_millis(u64::from(max_pause_ms));
-            let (marker, checksums) =
-                checksum::checksum_source(session, &mut resources.connections, &executor.worker, spec, max_pause)
-                    .await?;
             Ok(MoveResponse { marker: Some(marker), checksums: Some(checksums), ..MoveResponse::done() })
         }
         MoveOperation::Fence { max_pause_ms } => {
@@ -80,7 +60,7 @@ pub(super) async fn execute(
         MoveOperation::DropMarkers => {
             // Release the fence, if it is still held, and close the move's idle connections.
             *resources = MoveResources::default();
-            publication::drop_all(session, spec, executor.is_only_move(spec.id)).await?;
+            markers::drop_all(session, spec).await?;
             Ok(MoveResponse::done())
         }
         MoveOperation::DropRetiredSchema => {
@@ -111,7 +91,7 @@ async fn check_no_foreign_objects(
 ) -> Result<(), MoveCommandError> {
     // Read the desired state first. A drop that it includes has then been attempted.
     let desired = executor.applier.current().borrow().clone();
-    let found = publication::unmanaged_objects(session, spec).await?;
+    let found = copies::uncopied_objects(session, spec).await?;
     let objects = foreign_objects::describe(&found);
     if objects.is_empty() {
         return Ok(());
@@ -179,7 +159,7 @@ async fn acquire_fence(
     // Dropping an outdated fence releases its locks.
     resources.fence = None;
 
-    // Suspend the agent's own schema changes while the fence is held. Replication continues.
+    // Suspend the agent's own schema changes while the fence is held.
     let apply_guard = executor.pause_schema_applier().await?;
     let max_pause = Duration::from_millis(u64::from(max_pause_ms));
     let lock_timeout = max_pause / 4;

@@ -18,13 +18,7 @@ pub enum PgError {
     /// The user lacks a privilege, which an operator must grant.
     #[error("the PostgreSQL user lacks the privilege to {operation}")]
     PermissionDenied { operation: String, source: tokio_postgres::Error },
-    /// A move's replication slot was lost, together with changes that the target has not received.
-    #[error(
-        "the move's replication slot was lost: the source failed over or exceeded `max_slot_wal_keep_size`, or \
-         Patroni dropped the slot because `ignore_slots` does not match it"
-    )]
-    SlotLost,
-    /// The state of a source or a copy does not let a resharding job continue yet.
+    /// The state of a source or a copy does not let a move continue yet.
     #[error("{reason}")]
     CopyBlocked { reason: String },
     /// The state of a source or a copy does not let a move continue, and a retry cannot change that.
@@ -80,12 +74,6 @@ impl PgError {
         let concurrently_updated =
             *error.code() == SqlState::INTERNAL_ERROR && error.message().contains("concurrently updated");
         concurrently_updated || *error.code() == SqlState::T_R_DEADLOCK_DETECTED
-    }
-
-    /// Returns true if the object to drop is in use.
-    pub fn is_object_in_use(&self) -> bool {
-        let Self::Rejected { source, .. } = self else { return false };
-        source.code() == Some(&SqlState::OBJECT_IN_USE)
     }
 
     /// Returns true if a lock was not granted in time.

@@ -10,7 +10,6 @@ pub mod connect;
 pub(crate) mod copy_pipe;
 pub mod error;
 pub mod lock_retry;
-pub mod move_slots;
 pub(crate) mod parameter;
 mod permanent;
 pub mod quoting;

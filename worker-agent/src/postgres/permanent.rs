@@ -21,7 +21,7 @@ impl PgError {
     /// unknown kind counts as temporary.
     pub fn is_permanent(&self) -> bool {
         match self {
-            Self::SlotLost | Self::CopyFailed { .. } => true,
+            Self::CopyFailed { .. } => true,
             Self::Unreachable { .. }
             | Self::EpochEnded
             | Self::Timeout { .. }

@@ -32,7 +32,7 @@ comment on table atoll.worker is 'UID of the worker that owns this external data
 comment on table atoll.moves is 'latest command, retired schemas and takeover of each move; maintained by atoll-agent';
 comment on table atoll.applied is 'catalog version applied to this server; maintained by atoll-agent';
 
--- Change tracking for the agents' indexes and resharding jobs. See docs/explanation/indexes.md.
+-- Change tracking for the agents' indexes and moves. See docs/explanation/indexes.md.
 create table if not exists atoll.index_markers (
     epoch bigint primary key,
     sequence bigint not null,

@@ -59,7 +59,7 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
     session.run("upgrade the tables for resharding", include_str!("upgrade_for_resharding.sql")).await?;
 
     ensure_role(&session, COORDINATOR_ROLE, "", password).await?;
-    match ensure_role(&session, MOVE_ROLE, " replication", password).await {
+    match ensure_role(&session, MOVE_ROLE, "", password).await {
         Err(error) if error.is_permission_denied() => {
             tracing::warn!(%error, "failed to set up the move role: shards cannot be moved off this server")
         }

@@ -36,13 +36,8 @@ pub async fn read(session: &PgSession, identity: &WorkerIdentity) -> Result<Serv
         has_vectorchord: row.get("has_vectorchord"),
         pending_restart: row.get("pending_restart"),
         move_capabilities: MoveCapabilities {
-            logical_wal: row.get("logical_wal"),
-            has_move_role: row.get("move_role_replicates"),
-            can_create_slots: row.get("can_create_slots"),
-            names_standbys: row.get("names_standbys"),
-            can_create_subscriptions: row.get("can_create_subscriptions"),
+            has_move_role: row.get("has_move_role"),
             can_monitor_standbys: row.get("can_monitor_standbys"),
-            slots_unbounded: row.get("slots_unbounded"),
         },
     })
 }

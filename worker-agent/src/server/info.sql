@@ -1,9 +1,3 @@
--- The roles that can replicate. Amazon RDS uses membership in rds_replication instead of the attribute.
-with replicating as (
-    select rolname from pg_roles r
-     where r.rolsuper or r.rolreplication
-        or exists (select from pg_roles m where m.rolname = 'rds_replication' and pg_has_role(r.oid, m.oid, 'usage'))
-)
 select current_setting('server_version') as version,
        current_setting('server_version_num')::int as version_num,
        current_setting('max_connections')::int as max_connections,
@@ -26,14 +20,5 @@ select current_setting('server_version') as version,
                         where name = 'vchord' and (installed_version is not null or current_setting('is_superuser')::bool)
        ) as has_vectorchord,
        (select string_agg(name, ', ' order by name) from pg_settings where pending_restart and source <> 'command line') as pending_restart,
-       current_setting('wal_level') = 'logical' as logical_wal,
-       current_setting('max_slot_wal_keep_size') = '-1' as slots_unbounded,
-       exists (select from replicating where rolname = 'atoll_move') as move_role_replicates,
-       exists (select from replicating where rolname = current_user) as can_create_slots,
-       current_setting('synchronous_standby_names') not like '%*%' as names_standbys,
-       pg_has_role('pg_read_all_stats', 'usage') as can_monitor_standbys,
-       -- Before PostgreSQL 16, this requires a superuser, or rds_superuser on Amazon RDS.
-       exists (select from pg_roles r
-                where r.rolname = current_user and r.rolsuper
-                   or r.rolname in ('pg_create_subscription', 'rds_superuser') and pg_has_role(r.oid, 'usage')
-       ) as can_create_subscriptions
+       to_regrole('atoll_move') is not null as has_move_role,
+       pg_has_role('pg_read_all_stats', 'usage') as can_monitor_standbys

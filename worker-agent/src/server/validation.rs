@@ -123,15 +123,7 @@ mod tests {
             pgvector_inaccessible_schema: None,
             has_vectorchord: false,
             pending_restart: None,
-            move_capabilities: MoveCapabilities {
-                logical_wal: true,
-                has_move_role: true,
-                can_create_slots: true,
-                names_standbys: true,
-                can_create_subscriptions: true,
-                can_monitor_standbys: true,
-                slots_unbounded: false,
-            },
+            move_capabilities: MoveCapabilities { has_move_role: true, can_monitor_standbys: true },
         }
     }
 

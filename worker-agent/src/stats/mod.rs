@@ -11,9 +11,8 @@ pub mod row_counts;
 pub mod table_locks;
 
 use crate::postgres::error::PgError;
-use crate::postgres::move_slots;
 use crate::schema::expiry::served_schemas;
-use crate::schema::sql::orphans;
+use crate::schema::sql::{move_records, orphans};
 use crate::server::idle_connection::IdleConnection;
 use crate::state::status::StatsSnapshot;
 use crate::state::worker::WorkerContext;
@@ -114,7 +113,7 @@ async fn end_of_burst(worker: &WorkerContext) {
     }
 }
 
-/// Publishes the table sizes, the replication lag of outgoing moves, and the shard schemas that are
+/// Publishes the table sizes, the lag of outgoing moves, and the shard schemas that are
 /// orphaned (`unplaced`) or were recreated without their rows (`emptied`).
 async fn count(
     worker: &WorkerContext,
@@ -131,7 +130,7 @@ async fn count(
     // Move commands also update the lag, but the source receives none while the target copies the
     // shard and builds its indexes.
     for id in &desired.moves {
-        let lag_bytes = move_slots::lag_bytes(&session, *id).await?;
+        let lag_bytes = move_records::lag_bytes(&session, *id).await?;
         worker.status.set_move_lag(*id, lag_bytes);
     }
 

@@ -248,7 +248,7 @@ fn move_shards(builder: &mut LogBuilder, a: GroupId, b: GroupId) {
         CatalogCommand::StartMove { token: "manual".to_owned(), shard: ShardId(0), to: b, max_write_pause_ms: 700 };
     let id = MoveId(builder.push(start));
     let error = Some("e".to_owned());
-    let phase_result = PhaseResult { write_pause_ms: Some(5), rows: Some(6), subscription: Some(7), error };
+    let phase_result = PhaseResult { write_pause_ms: Some(5), rows: Some(6), error };
     let decided_at = CatalogVersion(id.0);
     builder.push(CatalogCommand::AdvanceMove { id, decided_at, to: MovePhase::Preparing, phase_result });
     let decided_at = CatalogVersion(builder.push(CatalogCommand::CancelMove { id }));

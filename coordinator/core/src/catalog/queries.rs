@@ -6,7 +6,7 @@ use crate::rebalance::ShardMove;
 use atoll_proto::api::admin::GroupState;
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::internal::agent::{DesiredCollection, DesiredShard, DesiredState, WorkerRegistration};
-use atoll_proto::internal::moves::{MoveSpec, MoveTransport};
+use atoll_proto::internal::moves::MoveSpec;
 use atoll_proto::types::limits::MAX_MOVES_PER_GROUP;
 use atoll_proto::{CollectionId, CollectionName, Distribution, GroupId, MoveId, WorkerId, WorkerName};
 
@@ -117,19 +117,10 @@ impl Catalog {
     }
 
     /// Returns the specification that the agent of `group` needs to execute a move. Returns `None` if
-    /// the move does not exist, or if a subscription's target group was removed.
+    /// the move does not exist.
     pub fn move_spec(&self, id: MoveId, group: GroupId) -> Option<MoveSpec> {
         let job = self.moves.get(&id)?;
         let primary_of = |group: GroupId| self.groups.get(&group).map(|found| self.primary(found));
-
-        let transport = if job.is_reshard() {
-            MoveTransport::RoutedCopy { ring_shards: self.initial_shard_count() }
-        } else {
-            MoveTransport::Subscription {
-                target_system_id: primary_of(job.target_group())?.server_info.system_identifier.clone(),
-                subscription_oid: job.subscription,
-            }
-        };
 
         let sources = job.sources.iter().filter(|source| self.groups.contains_key(&source.group)).copied().collect();
         let address_of = |group: GroupId| Some((group, primary_of(group)?.postgres.clone()));
@@ -147,7 +138,7 @@ impl Catalog {
             copy_generation: job.copy_generation,
             target_generation: job.target_generation,
             collections,
-            transport,
+            ring_shards: self.initial_shard_count(),
             empties_ephemeral: job.empties_ephemeral,
             has_switched: job.phase.has_switched(),
         })

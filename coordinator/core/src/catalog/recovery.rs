@@ -37,7 +37,7 @@ impl Catalog {
             self.advance_move(version, *id, job.changed_at, MovePhase::Switching, PhaseResult::default());
         }
 
-        // A diverged catalog may have removed the subscription or the copy that a move needs.
+        // A diverged catalog may have removed the markers or the copy that a move needs.
         self.abort_moves(version, "the catalog was recovered", |_| true);
         CommandOutcome::Done
     }

@@ -104,8 +104,8 @@ pub fn two_groups(workers: &[&str]) -> Catalog {
     catalog
 }
 
-/// The phases of a resharding job after `Planned`.
-pub const RESHARD_PHASES: [MovePhase; 10] = [
+/// The phases of a successful job after `Planned`.
+pub const JOB_PHASES: [MovePhase; 10] = [
     MovePhase::Preparing,
     MovePhase::Copying,
     MovePhase::Indexing,
@@ -162,7 +162,7 @@ pub fn clean_up_job(catalog: &mut Catalog, id: MoveId) {
 /// Runs a resharding job to its end.
 pub fn reshard(catalog: &mut Catalog, request: ReshardRequest) -> MoveId {
     let id = start_reshard(catalog, request);
-    advance_job(catalog, id, &RESHARD_PHASES);
+    advance_job(catalog, id, &JOB_PHASES);
     clean_up_job(catalog, id);
     id
 }

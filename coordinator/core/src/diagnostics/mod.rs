@@ -141,7 +141,6 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
         findings.extend(worker.issues.iter().map(|issue| servers::server_finding(&worker.name, issue)));
         findings.extend(blocked::blocked_collection_findings(worker));
         findings.extend(moves::worker_capability_finding(worker));
-        findings.extend(moves::unbounded_slots_finding(worker));
         findings.extend(moves::orphaned_rows_finding(worker));
         findings.extend(moves::emptied_shards_finding(worker));
         findings.extend(resources::disk_finding(worker));

@@ -1,9 +1,9 @@
 //! Findings about shard moves: stuck moves, pending cleanup, orphaned or lost rows, and servers
 //! that cannot take part in a move.
 //!
-//! A server that its agent manages is configured as both a source and a target. An external server
-//! must be configured by its operator, because PostgreSQL's defaults do not allow moves. The
-//! operator may not want moves, so those findings are only informational.
+//! A server that its agent manages is configured as both a source and a target. On an external
+//! server, the operator must grant privileges. The operator may not want moves, so those findings
+//! are only informational.
 
 use super::MoveStall;
 use super::worker_health::WorkerHealth;
@@ -13,8 +13,8 @@ use atoll_proto::internal::agent::MoveCapabilities;
 /// A move is reported as stuck after this many aborted attempts at verification or at cutover, the
 /// switch of the shard to the target.
 const STUCK_ATTEMPTS_THRESHOLD: u32 = 3;
-/// A move is reported as stuck after stalling for this long. Shorter stalls are normal: a move from
-/// a server waits for the initial copy of a move to that server.
+/// A move is reported as stuck after stalling for this long. Shorter stalls are normal: a move may
+/// wait for a standby or for the archive.
 const STALL_THRESHOLD_SECONDS: u64 = 300;
 
 /// The state of a move that is in progress or still requires cleanup.
@@ -84,7 +84,7 @@ pub(super) fn worker_capability_finding(worker: &WorkerHealth) -> Option<Finding
     move_capability_finding(&worker.name, capabilities)
 }
 
-/// Returns a finding that lists the settings and privileges that the server of `worker` lacks for
+/// Returns a finding that lists the privileges that the server of `worker` lacks for
 /// shard moves. Returns `None` if the server can be both a source and a target.
 pub fn move_capability_finding(worker: &str, capabilities: MoveCapabilities) -> Option<Finding> {
     let direction = match (capabilities.can_be_source(), capabilities.can_be_target()) {
@@ -94,28 +94,12 @@ pub fn move_capability_finding(worker: &str, capabilities: MoveCapabilities) -> 
         (false, false) => "from or to",
     };
 
-    let MoveCapabilities {
-        logical_wal,
-        has_move_role,
-        can_create_slots,
-        names_standbys,
-        can_create_subscriptions,
-        can_monitor_standbys,
-        slots_unbounded: _,
-    } = capabilities;
+    let MoveCapabilities { has_move_role, can_monitor_standbys } = capabilities;
     let requirements = [
-        (logical_wal, "wal_level is not logical", "set wal_level = logical and restart the server"),
-        (has_move_role, "role atoll_move is missing or lacks REPLICATION", "create role atoll_move with REPLICATION"),
-        (can_create_slots, "the agent's user lacks REPLICATION", "give the agent's user the REPLICATION attribute"),
         (
-            names_standbys,
-            "synchronous_standby_names contains *, so a move's target would count as a synchronous standby",
-            "list the standbys by name, or under Patroni, start a standby",
-        ),
-        (
-            can_create_subscriptions,
-            "the agent's user cannot create subscriptions",
-            "grant pg_create_subscription to the agent's user",
+            has_move_role,
+            "role atoll_move is missing",
+            "grant CREATEROLE to the agent's user and restart the agent, or create the role",
         ),
         (
             can_monitor_standbys,
@@ -134,25 +118,6 @@ pub fn move_capability_finding(worker: &str, capabilities: MoveCapabilities) -> 
         subject: format!("worker {worker}"),
         detail: format!("no shard can move {direction} {worker}: {}", problems.join(", ")),
         action: format!("{} (see docs/how-to/external-postgresql.md)", actions.join("; ")),
-    })
-}
-
-/// Reports a possible move source whose `max_slot_wal_keep_size` is unlimited. Atoll leaves the
-/// value to the operator, because it also applies to the slots of the operator's own standbys.
-pub(super) fn unbounded_slots_finding(worker: &WorkerHealth) -> Option<Finding> {
-    let WorkerHealth { name, up, move_capabilities, .. } = worker;
-    let capabilities = move_capabilities.filter(|_| *up)?;
-
-    let is_at_risk = capabilities.can_be_source() && capabilities.slots_unbounded;
-    is_at_risk.then(|| Finding {
-        severity: Severity::Info,
-        code: FindingCode::SlotsUnbounded,
-        subject: format!("worker {name}"),
-        detail: format!("a stalled move from {name} would retain WAL until the disk is full"),
-        action: "set max_slot_wal_keep_size to a size that the disk can hold, such as 4GB, and reload the \
-                 server; a stalled move then fails and the shard stays on its source. The limit also applies to \
-                 your own replication slots"
-            .to_owned(),
     })
 }
 
@@ -198,15 +163,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    const CAPABLE: MoveCapabilities = MoveCapabilities {
-        logical_wal: true,
-        has_move_role: true,
-        can_create_slots: true,
-        names_standbys: true,
-        can_create_subscriptions: true,
-        can_monitor_standbys: true,
-        slots_unbounded: false,
-    };
+    const CAPABLE: MoveCapabilities = MoveCapabilities { has_move_role: true, can_monitor_standbys: true };
 
     fn finding_for(capabilities: Option<MoveCapabilities>, up: bool) -> Option<Finding> {
         worker_capability_finding(&WorkerHealth {
@@ -228,47 +185,17 @@ mod tests {
     }
 
     #[test]
-    fn unbounded_slots_are_reported_only_for_possible_sources() {
-        let is_reported = |capabilities| {
-            unbounded_slots_finding(&WorkerHealth {
-                up: true,
-                move_capabilities: Some(capabilities),
-                ..WorkerHealth::default()
-            })
-            .is_some()
-        };
-        let unbounded = MoveCapabilities { slots_unbounded: true, ..CAPABLE };
-        assert_eq!(
-            [CAPABLE, unbounded, MoveCapabilities { logical_wal: false, ..unbounded }].map(is_reported),
-            [false, true, false]
-        );
-    }
-
-    #[test]
     fn missing_capability_determines_blocked_direction() {
         let finding = |capabilities| finding_for(Some(capabilities), true).unwrap();
-        let not_source = finding(MoveCapabilities { logical_wal: false, ..CAPABLE });
-        assert_eq!(not_source.severity, Severity::Info, "this is PostgreSQL's default configuration");
-        assert_eq!(not_source.detail, "no shard can move from w2: wal_level is not logical");
-        assert!(not_source.action.starts_with("set wal_level = logical"), "{}", not_source.action);
-        let not_target = finding(MoveCapabilities { can_create_subscriptions: false, ..CAPABLE });
-        assert_eq!(not_target.detail, "no shard can move to w2: the agent's user cannot create subscriptions");
-        let wildcard = finding(MoveCapabilities { names_standbys: false, ..CAPABLE });
-        assert!(wildcard.detail.starts_with("no shard can move from w2: synchronous_"), "{}", wildcard.detail);
+        let not_source = finding(MoveCapabilities { has_move_role: false, ..CAPABLE });
+        assert_eq!(not_source.severity, Severity::Info, "the operator may not want moves");
+        assert_eq!(not_source.detail, "no shard can move from w2: role atoll_move is missing");
+        assert!(not_source.action.starts_with("grant CREATEROLE"), "{}", not_source.action);
         let no_statistics = finding(MoveCapabilities { can_monitor_standbys: false, ..CAPABLE });
         assert!(no_statistics.detail.starts_with("no shard can move to w2"), "{}", no_statistics.detail);
         assert!(no_statistics.action.starts_with("grant pg_read_all_stats"), "{}", no_statistics.action);
-        let neither = finding(MoveCapabilities {
-            has_move_role: false,
-            can_create_slots: false,
-            can_create_subscriptions: false,
-            ..CAPABLE
-        });
-        let problems = [
-            "role atoll_move is missing or lacks REPLICATION",
-            "the agent's user lacks REPLICATION",
-            "the agent's user cannot create subscriptions",
-        ];
+        let neither = finding(MoveCapabilities { has_move_role: false, can_monitor_standbys: false });
+        let problems = ["role atoll_move is missing", "the agent's user cannot see the progress of standbys"];
         assert_eq!(neither.detail, format!("no shard can move from or to w2: {}", problems.join(", ")));
     }
 }

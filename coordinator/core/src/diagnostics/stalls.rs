@@ -34,13 +34,13 @@ struct ProgressMarker {
     changed_at: CatalogVersion,
     /// The rows copied and the indexes built on the target.
     target_counters: Option<(Option<u64>, Option<MoveIndexProgress>)>,
-    /// The replication lag. `None` if unknown, and outside the catching-up phase.
+    /// The copy's lag. `None` if unknown, and outside the catching-up phase.
     lag_bytes: Option<u64>,
 }
 
 impl ProgressMarker {
     /// Returns true if the move has progressed since `previous`. Only a decrease in lag counts: lag
-    /// grows with the source's writes, and falls only when the target confirms changes.
+    /// grows with the source's writes, and falls only when a marker has arrived.
     fn has_advanced_since(&self, previous: &Self) -> bool {
         let lag_decreased =
             self.lag_bytes.zip(previous.lag_bytes).is_some_and(|(current, previous)| current < previous);

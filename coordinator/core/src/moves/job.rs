@@ -1,6 +1,6 @@
 //! A move's state in the catalog, and its valid phase transitions.
 //!
-//! A move copies a shard's schema to the target by logical replication. The cutover (`Fencing`)
+//! A move copies a shard's schema to the target while writes continue. The cutover (`Fencing`)
 //! pauses writes, gives the source's schema its retired name (`retired_<move ID>_<schema>`), and
 //! renames the copy after the target generation. The switch (`Switching`) then makes the target the
 //! shard's owner in the catalog.
@@ -35,7 +35,7 @@ pub struct MoveJob {
     /// The catalog version that started the current phase. It is the fencing token of the phase's
     /// commands.
     pub changed_at: CatalogVersion,
-    /// The limit for the write pause of one verification or cutover attempt.
+    /// The limit for the write pause of one cutover attempt.
     pub max_write_pause_ms: u32,
     /// True once the checksums of the source and the target have matched.
     pub verified: bool,
@@ -46,8 +46,6 @@ pub struct MoveJob {
     pub write_pause_ms: Option<u32>,
     /// The number of collection rows that verification compared. `None` before verification.
     pub rows: Option<u64>,
-    /// The OID of the subscription on the target. `None` until the target has reported it.
-    pub subscription: Option<u32>,
     /// True if the move may discard the contents of ephemeral collections, whose unlogged tables
     /// PostgreSQL does not replicate. Fixed when the move is requested.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -75,13 +73,11 @@ pub enum CleanupItem {
     /// The source's schema, which may have its retired name. A rollback renames it back, and a
     /// completed move drops it.
     RetiredSchema,
-    /// The source's publication, replication slot, marker table and privileges. The marker table's
-    /// rows are replicated with the shard's, and show how far the target has caught up.
+    /// The source's marker table, and the targets' privileges on the source.
     Markers,
-    /// The target's subscription and marker table.
+    /// The target's progress table.
     Progress,
-    /// The target's copy of the schema, which has the source schema's name until the cutover
-    /// renames it. At the switch it becomes the shard, and this item is removed.
+    /// The target's copy of the schema. At the switch it becomes the shard, and this item is removed.
     Copy,
 }
 
@@ -91,7 +87,6 @@ pub enum CleanupItem {
 pub struct PhaseResult {
     pub write_pause_ms: Option<u32>,
     pub rows: Option<u64>,
-    pub subscription: Option<u32>,
     pub error: Option<String>,
 }
 
@@ -132,7 +127,6 @@ impl MoveJob {
             attempts: 0,
             write_pause_ms: None,
             rows: None,
-            subscription: None,
             empties_ephemeral: false,
             error: None,
             cleanups: BTreeSet::new(),
@@ -187,13 +181,12 @@ impl MoveJob {
     /// Returns the job in phase `to`, started by the catalog entry `version`. Returns `None` if the
     /// transition is not valid.
     pub fn transition(&self, to: MovePhase, version: CatalogVersion, phase_result: PhaseResult) -> Option<Self> {
-        let PhaseResult { write_pause_ms, rows, subscription, error } = phase_result;
+        let PhaseResult { write_pause_ms, rows, error } = phase_result;
         let mut next = self.clone();
         next.phase = to;
         next.changed_at = version;
         next.write_pause_ms = write_pause_ms.or(self.write_pause_ms);
         next.rows = rows.or(self.rows);
-        next.subscription = subscription.or(self.subscription);
         next.error = error.or(next.error);
 
         match (self.phase, to) {
@@ -214,15 +207,10 @@ impl MoveJob {
                     next.target_generation.0 += 1;
                 }
             }
-            (MovePhase::Verifying, MovePhase::Fencing) if !self.may_be_retired() => {
-                next.verified = true;
-                // Cutover attempts are counted separately from verification attempts.
-                next.attempts = 0;
-                next.cleanups.insert(CleanupItem::RetiredSchema);
-            }
-            // A routed copy does not advance during verification, so it catches up again afterwards.
+            // The checksums matched. The copy stood still meanwhile, so it catches up again.
             (MovePhase::Verifying, MovePhase::CatchingUp) if rows.is_some() => {
                 next.verified = true;
+                // Cutover attempts are counted separately from verification attempts.
                 next.attempts = 0;
             }
             (MovePhase::Verifying | MovePhase::Fencing, MovePhase::CatchingUp) => next.attempts += 1,

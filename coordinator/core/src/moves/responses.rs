@@ -16,8 +16,6 @@ pub struct SideResponse {
     pub checksums: Option<Vec<TableChecksum>>,
     /// The first reason for waiting that a group returned.
     pub wait_reason: Option<String>,
-    /// The subscription's OID, in response to `CreateCopy`.
-    pub subscription_oid: Option<u32>,
 }
 
 impl SideResponse {
@@ -29,7 +27,7 @@ impl SideResponse {
         let mut side = Self { done: true, checksums: Some(Vec::new()), ..Self::default() };
 
         for (group, result) in results {
-            let MoveResponse { done, marker, checksums, wait_reason, lock_held_ms: _, subscription_oid } = result?;
+            let MoveResponse { done, marker, checksums, wait_reason, lock_held_ms: _ } = result?;
 
             side.done &= done;
             if let Some(marker) = marker {
@@ -37,7 +35,6 @@ impl SideResponse {
             }
             side.checksums = side.checksums.zip(checksums).map(|(earlier, later)| [earlier, later].concat());
             side.wait_reason = side.wait_reason.or(wait_reason);
-            side.subscription_oid = side.subscription_oid.or(subscription_oid);
         }
 
         side.checksums = side.checksums.map(total_per_table).transpose()?;

@@ -4,8 +4,8 @@
 //! phase. Every command can be repeated safely, so a new leader restarts the phase from its
 //! beginning.
 //!
-//! A *marker* is a numbered write on the source. Its arrival on the target shows that all earlier
-//! changes have arrived. The *cutover* (phase `Fencing`) blocks writes on the source and *retires*
+//! A *marker* is a numbered snapshot of the source. It has *arrived* once the copy contains every
+//! change that it sees. The *cutover* (phase `Fencing`) blocks writes on the source and *retires*
 //! its schema by renaming it. The *switch* then makes the target the owner in the catalog.
 //!
 //! A side of a resharding job can have several groups. Each of them executes every command of its
@@ -15,13 +15,12 @@ use super::job::{CleanupItem, MoveJob, MoveSide, PhaseResult};
 use super::responses::SideResponse;
 use atoll_proto::GroupId;
 use atoll_proto::api::moves::MovePhase;
-use atoll_proto::internal::agent::IDEMPOTENCY_TABLE;
 use atoll_proto::internal::moves::{MoveOperation, TableChecksum};
 use std::collections::BTreeMap;
 
 /// The copy counts as caught up if the target receives a marker within this time.
 const CAUGHT_UP_THRESHOLD_MS: u64 = 500;
-/// A resharding job starts its cutover after this many consecutive prompt markers. Its copies advance
+/// The cutover starts after this many consecutive prompt markers. The copies advance
 /// only while they wait for a marker, so each wait leaves a backlog in proportion to its duration.
 const PROMPT_MARKERS_BEFORE_CUTOVER: u32 = 3;
 /// The move is aborted if the copy has not caught up after this long.
@@ -45,9 +44,6 @@ const MAX_CLEANUP_FAILURES: u32 = 30;
 const CLEANUP_FAILING_TIMEOUT_MS: u64 = 60_000;
 /// Cleanup continues with another item after this many consecutive failures.
 const FAILURES_PER_ITEM: u32 = 3;
-/// After this many consecutive failures of `UndoTakeOver`, the move is aborted and the source is
-/// restored without the target. The limit is low because writes are blocked meanwhile.
-const MAX_UNDO_FAILURES: u32 = 3;
 /// The retired schema is kept for this long, for searches that were in flight at the switch.
 const DROP_RETIRED_DELAY_MS: u64 = 3_000;
 
@@ -67,8 +63,6 @@ pub struct PhaseProgress {
     pub source_checksums: Option<Vec<TableChecksum>>,
     /// The targets' checksums as of `markers`. `None` until the targets have computed them.
     pub target_checksums: Option<Vec<TableChecksum>>,
-    /// The OID of the subscription on the target.
-    pub subscription: Option<u32>,
     /// The time since this leader started to work on the phase.
     pub phase_ms: u64,
     /// The value of `phase_ms` at the first response to `CatchUp`.
@@ -107,7 +101,7 @@ impl PhaseProgress {
     /// Records a side's response to an operation. Any response ends a run of failures, even if the
     /// operation is still pending.
     pub fn record_response(&mut self, operation: MoveOperation, response: SideResponse, elapsed_ms: u64) {
-        let SideResponse { done, markers, checksums, wait_reason, subscription_oid: subscription } = response;
+        let SideResponse { done, markers, checksums, wait_reason } = response;
 
         self.last_failure = wait_reason.or(self.last_failure.take());
         self.failures = 0;
@@ -133,13 +127,13 @@ impl PhaseProgress {
                 self.prompt_markers = if is_prompt { self.prompt_markers + 1 } else { 0 };
                 self.awaits_markers = false;
             }
-            MoveOperation::ChecksumSource { .. } => {
+            MoveOperation::ChecksumSource => {
                 self.markers = markers;
                 self.source_checksums = checksums;
             }
             MoveOperation::ChecksumCopy => self.target_checksums = checksums,
-            MoveOperation::CreateCopy => self.subscription = subscription,
             MoveOperation::PrepareSource
+            | MoveOperation::CreateCopy
             | MoveOperation::CopyRows
             | MoveOperation::BuildIndexes
             | MoveOperation::FreezeCopy
@@ -162,7 +156,7 @@ impl PhaseProgress {
         self.failing_ms += elapsed_ms.min(MAX_MS_PER_FAILURE);
 
         self.marker_was_late |= operation == MoveOperation::CatchUp;
-        // A routed copy falls behind until the retry.
+        // The copy falls behind until the retry.
         self.prompt_markers = 0;
         self.last_failure = Some(reason);
     }
@@ -205,7 +199,7 @@ pub fn next_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         MovePhase::Indexing => first_pending(progress, &[(MoveSide::Target, MoveOperation::BuildIndexes)])
             .unwrap_or_else(|| advance_to(MovePhase::CatchingUp)),
         MovePhase::CatchingUp => catching_up_step(job, progress),
-        MovePhase::Verifying => verifying_step(job, progress),
+        MovePhase::Verifying => verifying_step(progress),
         MovePhase::Fencing => fencing_step(job, progress),
         MovePhase::Switching => advance_to(MovePhase::Cleaning),
         MovePhase::Cleaning if progress.should_defer_cleanup() => advance_to(MovePhase::Done),
@@ -233,31 +227,26 @@ fn first_pending(progress: &PhaseProgress, commands: &[(MoveSide, MoveOperation)
 
 fn preparing_step(progress: &PhaseProgress) -> MoveStep {
     let commands = [(MoveSide::Source, MoveOperation::PrepareSource), (MoveSide::Target, MoveOperation::CreateCopy)];
-    let phase_result = PhaseResult { subscription: progress.subscription, ..PhaseResult::default() };
 
-    first_pending(progress, &commands).unwrap_or(MoveStep::Advance(MovePhase::Copying, phase_result))
+    first_pending(progress, &commands).unwrap_or_else(|| advance_to(MovePhase::Copying))
 }
 
 /// Rolls back a failed cutover, if there was one. Then sends markers until they arrive promptly.
 fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     if job.may_be_retired() {
-        return undo_cutover_step(job, progress);
+        return undo_cutover_step(progress);
     }
 
     if job.attempts >= MAX_ATTEMPTS {
-        let attempts = job.attempts;
-        let max_pause_ms = job.max_write_pause_ms;
-        let stage = if job.verified { "the cutover" } else { "verification" };
-        return abort(format!(
-            "{stage} was aborted {attempts} times: another session holds locks on the tables, or the write \
-             pause would exceed {max_pause_ms} ms"
-        ));
+        return abort(describe_exhausted_attempts(job));
     }
 
-    // A routed copy responds only once its first marker has arrived, however large the backlog is.
-    let started_ms = if job.is_reshard() { progress.first_wait_ended_ms.unwrap_or(progress.phase_ms) } else { 0 };
+    // A target responds only once its first marker has arrived, however large the backlog is.
+    let started_ms = progress.first_wait_ended_ms.unwrap_or(progress.phase_ms);
     if progress.phase_ms.saturating_sub(started_ms) > CATCH_UP_TIMEOUT_MS {
-        return abort("the target failed to catch up with the source; see the target's PostgreSQL log".to_owned());
+        return abort(
+            "the target failed to catch up with the source; retry when the shard has fewer writes".to_owned(),
+        );
     }
 
     // The backoff precedes the markers, so they also cover the changes that it lets accumulate.
@@ -273,7 +262,7 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         return MoveStep::Execute(MoveSide::Target, MoveOperation::CatchUp);
     }
 
-    let required = if job.is_reshard() && job.verified { PROMPT_MARKERS_BEFORE_CUTOVER } else { 1 };
+    let required = if job.verified { PROMPT_MARKERS_BEFORE_CUTOVER } else { 1 };
     if progress.prompt_markers < required {
         return MoveStep::Execute(MoveSide::Source, MoveOperation::WriteMarker);
     }
@@ -281,30 +270,30 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     advance_to(if job.verified { MovePhase::Fencing } else { MovePhase::Verifying })
 }
 
-/// Undoes the locks and renames of a failed cutover, whichever groups have executed them.
-fn undo_cutover_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
-    let source = (MoveSide::Source, MoveOperation::UndoRetire);
-    let target = (MoveSide::Target, MoveOperation::UndoTakeOver);
+fn describe_exhausted_attempts(job: &MoveJob) -> String {
+    let MoveJob { attempts, max_write_pause_ms, .. } = job;
+    if !job.verified {
+        return format!(
+            "verification was aborted {attempts} times: see the logs of the source's and the target's agents"
+        );
+    }
 
-    let commands = if job.is_reshard() {
-        // A routed copy runs only on command, so writes can resume before any target responds.
-        [source, target]
-    } else if progress.failures < MAX_UNDO_FAILURES || progress.is_completed(MoveOperation::UndoTakeOver) {
-        // Writes resume as soon as the source has its name back, and a subscription can apply them
-        // only if the copy has that name too.
-        [target, source]
-    } else {
-        let reason = progress.last_failure.as_deref().unwrap_or("no response");
-        return abort(format!(
-            "the target was lost in the cutover, so the move was aborted to unblock writes: {reason}"
-        ));
-    };
+    format!(
+        "the cutover was aborted {attempts} times: another session holds locks on the tables, or the write pause \
+         would exceed {max_write_pause_ms} ms"
+    )
+}
+
+/// Undoes the locks and renames of a failed cutover, whichever groups have executed them.
+fn undo_cutover_step(progress: &PhaseProgress) -> MoveStep {
+    // The sources come first, so writes resume even if no target responds.
+    let commands = [(MoveSide::Source, MoveOperation::UndoRetire), (MoveSide::Target, MoveOperation::UndoTakeOver)];
 
     first_pending(progress, &commands).unwrap_or(MoveStep::MarkCleaned(CleanupItem::RetiredSchema))
 }
 
 /// Compares the checksums of both sides at the same marker. A mismatch aborts the move.
-fn verifying_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
+fn verifying_step(progress: &PhaseProgress) -> MoveStep {
     if progress.failures > 0 {
         // Both sides must compute their checksums at the same marker. Catching up again ensures
         // that all markers of this attempt have arrived before the next attempt starts.
@@ -315,10 +304,7 @@ fn verifying_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         return MoveStep::Execute(MoveSide::Target, MoveOperation::FreezeCopy);
     }
     let Some(source) = &progress.source_checksums else {
-        return MoveStep::Execute(
-            MoveSide::Source,
-            MoveOperation::ChecksumSource { max_pause_ms: job.max_write_pause_ms },
-        );
+        return MoveStep::Execute(MoveSide::Source, MoveOperation::ChecksumSource);
     };
     let Some(target) = &progress.target_checksums else {
         return MoveStep::Execute(MoveSide::Target, MoveOperation::ChecksumCopy);
@@ -328,13 +314,9 @@ fn verifying_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
         return abort(mismatch);
     }
 
-    // Exclude the idempotency table, as the agents' row counts do.
-    let entries = source.iter().filter(|table| table.table != IDEMPOTENCY_TABLE);
-    let rows = Some(entries.map(|table| table.rows).sum());
-
-    // A routed copy has fallen behind during verification, so it catches up again.
-    let next = if job.is_reshard() { MovePhase::CatchingUp } else { MovePhase::Fencing };
-    MoveStep::Advance(next, PhaseResult { rows, ..PhaseResult::default() })
+    // The copy has fallen behind during verification, so it catches up again.
+    let rows = Some(source.iter().map(|table| table.rows).sum());
+    MoveStep::Advance(MovePhase::CatchingUp, PhaseResult { rows, ..PhaseResult::default() })
 }
 
 /// Returns an error message for the first table that differs, or `None` if the checksums match.
@@ -388,15 +370,15 @@ fn fencing_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
 fn cleanup_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
     debug_assert!(job.phase.has_switched(), "a retired schema is dropped only after the switch");
 
-    let on_target = [(CleanupItem::Progress, MoveOperation::DropProgress)];
-    let mut on_source = vec![(CleanupItem::Markers, MoveOperation::DropMarkers)];
+    let mut items =
+        vec![(CleanupItem::Progress, MoveOperation::DropProgress), (CleanupItem::Markers, MoveOperation::DropMarkers)];
     if !job.cleanups.contains(&CleanupItem::Progress) {
-        // Dropping the subscription proves that every target has responded since the switch. Until
-        // then, the retired schema may be the only surviving copy.
-        on_source.push((CleanupItem::RetiredSchema, MoveOperation::DropRetiredSchema));
+        // `DropProgress` has confirmed that every target still has its takeover. Until then, the
+        // retired schema may be the only surviving copy.
+        items.push((CleanupItem::RetiredSchema, MoveOperation::DropRetiredSchema));
     }
 
-    let step = next_cleanup(job, progress, &on_target, &on_source)?;
+    let step = next_cleanup(job, progress, &items)?;
     let drops_retired = step == MoveStep::Execute(MoveSide::Source, MoveOperation::DropRetiredSchema);
     if drops_retired && progress.phase_ms < DROP_RETIRED_DELAY_MS {
         return Some(MoveStep::Wait { ms: DROP_RETIRED_DELAY_MS - progress.phase_ms });
@@ -427,35 +409,28 @@ fn rollback_step(job: &MoveJob, progress: &PhaseProgress) -> Option<MoveStep> {
 
     let undo = job.may_be_retired().then(|| clean_up(progress, CleanupItem::RetiredSchema, MoveOperation::UndoRetire));
 
-    // If a source of a resharding job stays down, every second attempt lets the other groups clean
+    // If one of several source groups stays down, every second attempt lets the other groups clean
     // up. None of those commands drops a retired schema or its record.
-    let skips_undo = job.is_reshard() && progress.should_defer_cleanup() && progress.failures % 2 == 1;
+    let has_several_sources = job.groups(MoveSide::Source).len() > 1;
+    let skips_undo = has_several_sources && progress.should_defer_cleanup() && progress.failures % 2 == 1;
     if undo.is_some() && !skips_undo {
         return undo;
     }
 
-    // The subscription is dropped before the publication if possible, because it creates
-    // replication slots for as long as it exists.
-    let on_target =
-        [(CleanupItem::Progress, MoveOperation::DropProgress), (CleanupItem::Copy, MoveOperation::DropCopy)];
-    let on_source = [(CleanupItem::Markers, MoveOperation::DropMarkers)];
-    next_cleanup(job, progress, &on_target, &on_source).or(undo)
+    let items = [
+        (CleanupItem::Progress, MoveOperation::DropProgress),
+        (CleanupItem::Copy, MoveOperation::DropCopy),
+        (CleanupItem::Markers, MoveOperation::DropMarkers),
+    ];
+    next_cleanup(job, progress, &items).or(undo)
 }
 
-/// Returns the next cleanup action, for the target first and then for the source. Repeated failures
-/// rotate through the items, so an unresponsive server delays only its own cleanup.
-fn next_cleanup(
-    job: &MoveJob,
-    progress: &PhaseProgress,
-    on_target: &[(CleanupItem, MoveOperation)],
-    on_source: &[(CleanupItem, MoveOperation)],
-) -> Option<MoveStep> {
-    // A move's items on one server depend on each other. A resharding job's do not, and an item that
-    // one group cannot finish must not hold back the next item on the other groups.
-    let per_side = if job.is_reshard() { usize::MAX } else { 1 };
-    let steps: Vec<MoveStep> = [on_target, on_source]
-        .into_iter()
-        .flat_map(|items| items.iter().filter(|(cleanup, _)| job.cleanups.contains(cleanup)).take(per_side))
+/// Returns the action for the first of `items` that the job still has. Repeated failures rotate
+/// through the items, so an unresponsive server delays only its own cleanup.
+fn next_cleanup(job: &MoveJob, progress: &PhaseProgress, items: &[(CleanupItem, MoveOperation)]) -> Option<MoveStep> {
+    let steps: Vec<MoveStep> = items
+        .iter()
+        .filter(|(cleanup, _)| job.cleanups.contains(cleanup))
         .map(|(cleanup, operation)| clean_up(progress, *cleanup, *operation))
         .collect();
 

@@ -1,9 +1,10 @@
-//! Tests of the steps in which a resharding job differs from a move.
+//! Tests of single steps of jobs with several groups on a side.
 
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::catalog::ReshardRequest;
-use crate::catalog::testing::{RESHARD_PHASES, advance_job, start_reshard, two_groups};
+use crate::catalog::testing::{JOB_PHASES, advance_job, start_reshard, two_groups};
+use crate::moves::MoveSource;
 
 /// Returns a spread over 3 groups that has gone through `phases`.
 fn spread(phases: &[MovePhase]) -> MoveJob {
@@ -38,7 +39,7 @@ fn operations_despite_failures(job: &MoveJob) -> Vec<MoveOperation> {
 
 #[test]
 fn verified_job_catches_up_again() {
-    let (job, mut progress) = (spread(&RESHARD_PHASES[..5]), PhaseProgress::default());
+    let (job, mut progress) = (spread(&JOB_PHASES[..5]), PhaseProgress::default());
     let operations = [(); 3].map(|()| execute(&job, &mut progress, 5));
     assert_eq!(operations[2], MoveOperation::ChecksumCopy);
     let verified = PhaseResult { rows: Some(3), ..PhaseResult::default() };
@@ -47,7 +48,7 @@ fn verified_job_catches_up_again() {
 
 #[test]
 fn cutover_requires_consecutive_prompt_markers() {
-    let (job, mut progress) = (spread(&RESHARD_PHASES[..6]), PhaseProgress::default());
+    let (job, mut progress) = (spread(&JOB_PHASES[..6]), PhaseProgress::default());
     for delay_ms in [5, 5, CAUGHT_UP_THRESHOLD_MS + 1, 5, 5, 5] {
         assert_eq!(execute(&job, &mut progress, 5), MoveOperation::WriteMarker);
         assert_eq!(execute(&job, &mut progress, delay_ms), MoveOperation::CatchUp);
@@ -57,7 +58,7 @@ fn cutover_requires_consecutive_prompt_markers() {
 
 #[test]
 fn failed_cutover_restores_sources_before_it_contacts_targets() {
-    let job = spread(&[&RESHARD_PHASES[..7], &[MovePhase::CatchingUp]].concat());
+    let job = spread(&[&JOB_PHASES[..7], &[MovePhase::CatchingUp]].concat());
     let mut progress = PhaseProgress::default();
     assert_eq!(execute(&job, &mut progress, 5), MoveOperation::UndoRetire);
     assert_eq!(execute(&job, &mut progress, 5), MoveOperation::UndoTakeOver);
@@ -74,12 +75,15 @@ fn dead_group_does_not_hold_back_rollback_of_other_groups() {
 #[test]
 fn retired_schemas_remain_until_every_target_has_responded() {
     let expected = [MoveOperation::DropProgress, MoveOperation::DropMarkers];
-    assert_eq!(operations_despite_failures(&spread(&RESHARD_PHASES)), expected);
+    assert_eq!(operations_despite_failures(&spread(&JOB_PHASES)), expected);
 }
 
 #[test]
 fn dead_source_does_not_hold_back_rollback_after_a_cutover() {
-    let job = spread(&[&RESHARD_PHASES[..7], &[MovePhase::Cancelling]].concat());
+    let mut job = spread(&[&JOB_PHASES[..7], &[MovePhase::Cancelling]].concat());
+    let other_group = job.targets.iter().map(|target| target.group).find(|group| *group != job.source_group());
+    job.sources.push(MoveSource { group: other_group.unwrap(), ..job.sources[0] });
+
     let (mut progress, mut operations) = (PhaseProgress::default(), Vec::new());
     for _ in 0..2 * MAX_CLEANUP_FAILURES {
         let step = next_step(&job, &progress);
@@ -97,8 +101,19 @@ fn dead_source_does_not_hold_back_rollback_after_a_cutover() {
 }
 
 #[test]
+fn copies_remain_while_the_only_source_is_retired_and_down() {
+    let job = spread(&[&JOB_PHASES[..7], &[MovePhase::Cancelling]].concat());
+    let mut progress = PhaseProgress::default();
+
+    for _ in 0..2 * MAX_CLEANUP_FAILURES {
+        assert_eq!(next_step(&job, &progress), MoveStep::Execute(MoveSide::Source, MoveOperation::UndoRetire));
+        progress.record_failure(MoveOperation::UndoRetire, "the source is down".to_owned(), 5);
+    }
+}
+
+#[test]
 fn catch_up_timeout_starts_when_the_first_marker_arrives() {
-    let (job, mut progress) = (spread(&RESHARD_PHASES[..4]), PhaseProgress::default());
+    let (job, mut progress) = (spread(&JOB_PHASES[..4]), PhaseProgress::default());
     assert_eq!(execute(&job, &mut progress, 5), MoveOperation::WriteMarker);
     assert_eq!(execute(&job, &mut progress, 2 * CATCH_UP_TIMEOUT_MS), MoveOperation::CatchUp);
     progress.phase_ms = 3 * CATCH_UP_TIMEOUT_MS;

@@ -43,13 +43,13 @@ fn respond(operation: MoveOperation, marker: &mut u64, hash_sum: &str) -> MoveRe
         rows,
         hash_sum: hash_sum.to_owned(),
     };
-    let checksums = || Some(vec![table(IDEMPOTENCY_TABLE, 2, "0"), table("t", 3, hash_sum)]);
+    let checksums = || Some(vec![table("empty", 0, "0"), table("t", 3, hash_sum)]);
     match operation {
         MoveOperation::WriteMarker | MoveOperation::Fence { .. } => {
             *marker += 1;
             MoveResponse { marker: Some(*marker), ..MoveResponse::done() }
         }
-        MoveOperation::ChecksumSource { .. } => {
+        MoveOperation::ChecksumSource => {
             *marker += 1;
             MoveResponse { marker: Some(*marker), checksums: checksums(), ..MoveResponse::done() }
         }
@@ -114,7 +114,8 @@ fn move_passes_all_phases_and_transfers_ownership() {
     assert_eq!(start(&mut catalog, 10, 1), CommandOutcome::MoveStarted { id: MoveId(10) });
     let (phases, commands) = drive(&mut catalog, MoveId(10), &mut 10, |_, _| None);
     use MovePhase::*;
-    let expected = [Planned, Preparing, Copying, Indexing, CatchingUp, Verifying, Fencing, Switching, Cleaning, Done];
+    let expected =
+        [Planned, Preparing, Copying, Indexing, CatchingUp, Verifying, CatchingUp, Fencing, Switching, Cleaning, Done];
     assert_eq!(phases, expected);
     let job = &catalog.moves[&MoveId(10)];
     assert!(job.cleanups.is_empty() && !job.is_open() && job.rows == Some(3), "{job:?}");
@@ -122,7 +123,7 @@ fn move_passes_all_phases_and_transfers_ownership() {
     assert_eq!((placement.group, placement.generation), (job.target_group(), Generation(from.generation.0 + 1)));
     let position_of = |operation| commands.iter().position(|(_, other)| *other == operation).unwrap();
     let fence = position_of(MoveOperation::Fence { max_pause_ms: 500 });
-    let checksum = position_of(MoveOperation::ChecksumSource { max_pause_ms: 500 });
+    let checksum = position_of(MoveOperation::ChecksumSource);
     assert!(position_of(MoveOperation::BuildIndexes) < checksum && checksum < fence);
     assert_eq!(
         commands[fence + 2..fence + 4],
@@ -186,7 +187,7 @@ fn target_lost_in_cutover_does_not_block_writes() {
                 | MoveOperation::DropCopy
         );
         attempts += u32::from(to_target && lost);
-        (to_target && lost && attempts < 50).then(|| Err("unreachable".to_owned()))
+        (to_target && lost && attempts < MAX_FAILURES + 50).then(|| Err("unreachable".to_owned()))
     });
     assert_eq!(phases.last(), Some(&MovePhase::Failed));
     let retired = commands.iter().position(|(_, operation)| *operation == MoveOperation::RetireSchema).unwrap();
@@ -251,7 +252,7 @@ fn failed_verifications_do_not_consume_cutover_attempts() {
     let (mut verifications, mut fences) = (0, 0);
     let (phases, _) = drive(&mut catalog, MoveId(10), &mut 10, |_, operation| {
         let attempts = match operation {
-            MoveOperation::ChecksumSource { .. } => &mut verifications,
+            MoveOperation::ChecksumSource => &mut verifications,
             MoveOperation::Fence { .. } => &mut fences,
             _ => return None,
         };

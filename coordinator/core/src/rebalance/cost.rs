@@ -4,7 +4,7 @@ use atoll_proto::api::rebalance::MoveCost;
 
 /// The minimum expected throughput of a move under load, including vector index builds.
 const BYTES_PER_SECOND: f64 = 6_000_000.0;
-/// The fixed cost of a move: schemas, publication, subscription and checks.
+/// The fixed cost of a move: schemas, markers and checks.
 const MOVE_OVERHEAD_SECONDS: f64 = 5.0;
 /// The typical write pause at cutover: about 40 ms to drain writes, plus a margin.
 const TYPICAL_WRITE_PAUSE_MS: u32 = 50;

@@ -197,7 +197,10 @@ fn choice_between_diverged_copies_starts_a_failover_at_an_unused_generation() {
 /// Returns `catalog` after the leader of `timeline` has taken a job through `phases`.
 fn advanced(catalog: &Catalog, timeline: u64, id: MoveId, phases: &[MovePhase]) -> Catalog {
     phases.iter().fold(catalog.clone(), |catalog, to| {
-        let (decided_at, phase_result) = (catalog.moves[&id].changed_at, PhaseResult::default());
+        let job = &catalog.moves[&id];
+        let decided_at = job.changed_at;
+        let rows = (job.phase == MovePhase::Verifying).then_some(0);
+        let phase_result = PhaseResult { rows, ..PhaseResult::default() };
         after(&catalog, timeline, [CatalogCommand::AdvanceMove { id, decided_at, to: *to, phase_result }])
     })
 }
@@ -216,7 +219,7 @@ fn choice_between_diverged_copies_keeps_the_cutover_of_a_move() {
     let planned = after(&idle, 1, converged.chain([start]));
 
     let id = MoveId(planned.version.0);
-    let backup = advanced(&planned, 1, id, &[Preparing, Copying, Indexing, CatchingUp, Verifying]);
+    let backup = advanced(&planned, 1, id, &[Preparing, Copying, Indexing, CatchingUp, Verifying, CatchingUp]);
     let chosen = after(&backup, 2, [CatalogCommand::CancelMove { id }]);
     let recover_with = |other: &Catalog| recover(&chosen, &[("w1", &chosen), ("w2", other)], from("w1"));
 

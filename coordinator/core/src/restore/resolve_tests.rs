@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::catalog::testing::{RESHARD_PHASES, advance_job, apply_next, start_reshard, two_groups};
+use crate::catalog::testing::{JOB_PHASES, advance_job, apply_next, start_reshard, two_groups};
 use crate::catalog::{CatalogCommand, ReshardRequest};
 use atoll_proto::api::moves::MovePhase::{
     self, Cancelled, Cancelling, CatchingUp, Cleaning, Copying, Done, Fencing, Indexing, Preparing, Switching,
@@ -19,7 +19,7 @@ const C: GroupId = GroupId(4);
 const JOB: MoveId = MoveId(6);
 const SOURCE: &str = "s0000_g1";
 const RETIRED: &str = "retired_6_s0000_g1";
-const UNTIL_FENCING: [MovePhase; 6] = [Preparing, Copying, Indexing, CatchingUp, Verifying, Fencing];
+const UNTIL_FENCING: [MovePhase; 7] = [Preparing, Copying, Indexing, CatchingUp, Verifying, CatchingUp, Fencing];
 
 /// Returns a catalog in which the move of shard 0 has passed through `phases`.
 fn moving(to: GroupId, phases: &[&[MovePhase]]) -> Catalog {
@@ -34,8 +34,8 @@ fn moving(to: GroupId, phases: &[&[MovePhase]]) -> Catalog {
 fn splitting(until: MovePhase) -> Catalog {
     let mut catalog = two_groups(&["a", "b", "c"]);
     start_reshard(&mut catalog, ReshardRequest::Split { shard: ShardId(0), to: Some(B) });
-    let last = RESHARD_PHASES.iter().position(|phase| *phase == until).unwrap();
-    advance_job(&mut catalog, JOB, &RESHARD_PHASES[..=last]);
+    let last = JOB_PHASES.iter().position(|phase| *phase == until).unwrap();
+    advance_job(&mut catalog, JOB, &JOB_PHASES[..=last]);
     catalog
 }
 

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::catalog::ReshardRequest;
-use crate::catalog::testing::{RESHARD_PHASES, advance_job, reshard, start_reshard, two_groups};
+use crate::catalog::testing::{JOB_PHASES, advance_job, reshard, start_reshard, two_groups};
 use std::collections::BTreeSet;
 
 fn table(catalog: &Catalog, previous: Option<&RoutingTable>) -> RoutingTable {
@@ -31,12 +31,12 @@ fn layout_changes_at_the_switch() {
     let mut catalog = two_groups(&["w1", "w2"]);
     let before = table(&catalog, None);
     let id = start_reshard(&mut catalog, ReshardRequest::Split { shard: ShardId(1), to: None });
-    advance_job(&mut catalog, id, &RESHARD_PHASES[..7]);
+    advance_job(&mut catalog, id, &JOB_PHASES[..7]);
     let fencing = table(&catalog, Some(&before));
     assert!(Arc::ptr_eq(before.shard_map(), fencing.shard_map()) && fencing.is_moving(ShardId(1)));
     assert!(fencing.shard(ShardId(4)).is_none());
 
-    advance_job(&mut catalog, id, &[RESHARD_PHASES[7]]);
+    advance_job(&mut catalog, id, &[JOB_PHASES[7]]);
     let after = table(&catalog, Some(&fencing));
     assert_eq!(after.layout_version, catalog.version);
     let range_versions: Vec<u64> = after.shards().iter().map(|route| route.range_version.0).collect();

@@ -2,8 +2,8 @@
 //! `atoll_core::moves::next_step`, executes it on the agents of one side or in the catalog, and
 //! records the result.
 //!
-//! The *cutover* (phase `Fencing`) blocks writes on the source, waits until a last *marker* write
-//! reaches the target, and renames both schemas. The *switch* then changes the owner in the
+//! The *cutover* (phase `Fencing`) blocks writes on the source, copies the last changes to the
+//! target, and renames both schemas. The *switch* then changes the owner in the
 //! catalog.
 //!
 //! # Crashes
@@ -15,7 +15,7 @@
 //!
 //! | The leader crashes | Left behind | The next leader |
 //! | --- | --- | --- |
-//! | Before the cutover | Replication objects and a copy. The source serves the shard. | Repeats the phase. |
+//! | Before the cutover | Markers and a partial copy. The source serves the shard. | Repeats the phase. |
 //! | After `Fence` | A write lock, which expires after `max_write_pause_ms`. | Repeats the cutover. |
 //! | After `RetireSchema` or `TakeOver` | Renamed schemas. **The shard is unavailable.** | Repeats the cutover. |
 //! | After `Switching` is committed | The retired schema. The target serves the shard. | Cleans up. |
@@ -55,10 +55,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for a command after the switch or in a rollback, so that a hung server cannot block the
 /// move or the other groups. The agent continues a slower operation, and the command is sent again.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a move's `UndoTakeOver`, which reverts the target's rename after a failed cutover.
-/// Short, because writes stay blocked until both schemas have their original names back.
-const UNDO_TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for index builds, checksums and a routed copy's catch-up, whose duration depends on the
+/// Timeout for index builds, checksums and a catch-up, whose duration depends on the
 /// amount of data. When the command is sent again, the agent resumes the work.
 const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 /// Interval between checks of the agent's health during a long command.
@@ -246,12 +243,13 @@ fn command_timeout(job: &MoveJob, operation: MoveOperation, phase_ms: u64) -> Du
 
     let is_long = matches!(
         operation,
-        MoveOperation::BuildIndexes | MoveOperation::ChecksumSource { .. } | MoveOperation::ChecksumCopy
-    ) || (operation == MoveOperation::CatchUp && job.is_reshard());
+        MoveOperation::BuildIndexes
+            | MoveOperation::ChecksumSource
+            | MoveOperation::ChecksumCopy
+            | MoveOperation::CatchUp
+    );
 
-    if operation == MoveOperation::UndoTakeOver && !job.is_reshard() {
-        UNDO_TAKE_OVER_TIMEOUT
-    } else if is_long {
+    if is_long {
         LONG_COMMAND_TIMEOUT
     } else if operation == MoveOperation::UndoRetire || !job.phase.is_cancellable() {
         CLEANUP_TIMEOUT

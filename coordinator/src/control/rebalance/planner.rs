@@ -316,16 +316,8 @@ mod tests {
     fn group_availability_follows_its_move_capabilities() {
         let mut catalog = catalog();
         catalog.apply(20, CatalogCommand::SetGroupState { id: GroupId(3), state: GroupState::Draining });
-        let availabilities = |logical_wal, can_create_subscriptions| -> Vec<GroupAvailability> {
-            let capabilities = MoveCapabilities {
-                logical_wal,
-                has_move_role: true,
-                can_create_slots: true,
-                names_standbys: true,
-                can_create_subscriptions,
-                can_monitor_standbys: true,
-                slots_unbounded: false,
-            };
+        let availabilities = |has_move_role, can_monitor_standbys| -> Vec<GroupAvailability> {
+            let capabilities = MoveCapabilities { has_move_role, can_monitor_standbys };
             let groups = planner_input(&catalog, |_| true, |_| Some(capabilities), |_, _| None).groups;
             groups.values().map(|planner_group| planner_group.availability).collect()
         };

@@ -124,7 +124,7 @@ fn archiving_primary_receives_every_version_except_during_its_cutover() {
     let to_update =
         |catalog: &Catalog| plan_reconciliation(catalog, PLACED_AT, &applied(&[(2, 5), (3, 5), (4, 6)])).to_update;
     assert_eq!(to_update(&catalog), groups(&[3]));
-    testing::advance_job(&mut catalog, id, &[Preparing, Copying, Indexing, CatchingUp, Verifying, Fencing]);
+    testing::advance_job(&mut catalog, id, &[Preparing, Copying, Indexing, CatchingUp, Verifying, CatchingUp, Fencing]);
     assert_eq!(to_update(&catalog), groups(&[4]));
     testing::advance_job(&mut catalog, id, &[Switching]);
     assert_eq!(to_update(&catalog), groups(&[3, 4]));

@@ -132,13 +132,7 @@ impl ShardError {
             return Self::Stale { worker };
         }
 
-        // An UPDATE or DELETE looks up its table's publications without locking them, so it can fail
-        // with an internal error while a cancelled move drops one.
-        let lost_publication = *state == SqlState::INTERNAL_ERROR
-            && error
-                .as_db_error()
-                .is_some_and(|error| error.message().starts_with("cache lookup failed for publication"));
-        if lost_publication || [SqlState::T_R_DEADLOCK_DETECTED, SqlState::T_R_SERIALIZATION_FAILURE].contains(state) {
+        if [SqlState::T_R_DEADLOCK_DETECTED, SqlState::T_R_SERIALIZATION_FAILURE].contains(state) {
             return Self::Conflict { worker };
         }
 

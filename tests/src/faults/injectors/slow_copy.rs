@@ -1,6 +1,7 @@
 //! Throttles the initial table copy of a move, so that a fault can hit in the middle of it.
 //!
-//! A trigger on the target sleeps for each row while a flag file exists.
+//! A trigger on the target sleeps for each row while a flag file exists. Its function is in the
+//! schema `atoll`, because a rollback would keep a copy that has a foreign trigger.
 
 use crate::cluster::layout::WorkerLayout;
 use crate::cluster::sql;
@@ -17,18 +18,18 @@ pub(crate) struct SlowCopy {
 }
 
 impl SlowCopy {
-    /// Installs the trigger. The target must have created `table`, and must not have subscribed
-    /// yet.
+    /// Installs the trigger. The target must have created `table`, and must not have started
+    /// to copy rows.
     pub(crate) async fn install(target: &WorkerLayout, table: &str, flag_file: PathBuf) -> Self {
         std::fs::write(&flag_file, "").expect("the flag file's directory is writable");
         let statements = format!(
-            "create function public.slow_copy() returns trigger language plpgsql security definer as
+            "create function atoll.slow_copy() returns trigger language plpgsql security definer as
                  $$ begin
                      if (pg_stat_file('{}', true)).size is not null then perform pg_sleep(0.003); end if;
                      return new;
                  end $$;
              create trigger slow_copy before insert on {table}
-                 for each row execute function public.slow_copy();
+                 for each row execute function atoll.slow_copy();
              alter table {table} enable always trigger slow_copy",
             flag_file.display()
         );
@@ -58,7 +59,7 @@ impl SlowCopy {
     /// Removes the trigger. Retries if an index build holds the table.
     pub(crate) async fn uninstall(self) {
         poll::until("the trigger to be dropped", TIMEOUT, async || {
-            sql::try_rows(&self.dsn, "drop function if exists public.slow_copy() cascade").await
+            sql::try_rows(&self.dsn, "drop function if exists atoll.slow_copy() cascade").await
         })
         .await;
     }

@@ -35,13 +35,13 @@ pub(super) enum JobKind {
 pub(super) enum Moment {
     /// The move is in the catalog, and the leader is about to start it
     Planned,
-    /// The source has its publication, and the target has nothing yet
+    /// The source has written its first marker, and the target has nothing yet
     Preparing,
     /// Some rows are copied
     Copying,
     /// The target has built its first index, but not the others
     Indexing,
-    /// The target is about to wait for a replication marker
+    /// The target is about to catch up to a marker
     CatchingUp,
     /// The source is about to write the marker at which both sides compute checksums
     Verifying,
@@ -57,9 +57,9 @@ pub(super) enum Moment {
     BeforeSwitch,
     /// The target owns the shard, and the cleanup has not started
     Switched,
-    /// The publication is about to be dropped
+    /// The marker table is about to be dropped
     Cleaning,
-    /// The harness has cancelled the move during catch-up, and the publication is about to be
+    /// The harness has cancelled the move during catch-up, and the marker table is about to be
     /// dropped
     Cancelling,
 }
@@ -113,7 +113,7 @@ impl Moment {
         match self {
             Self::Planned => "record-preparing",
             Self::Preparing => "before-create_copy",
-            Self::Copying if kind == JobKind::Move => "subscribe",
+            Self::Copying if kind == JobKind::Move => "after-create_copy",
             Self::Copying => "after-copy_rows",
             Self::Indexing => "index",
             Self::CatchingUp => "before-catch_up",

@@ -34,8 +34,6 @@ pub(super) enum MoveEnd {
     Cancelled,
     /// Failed, because the checksums differ.
     VerificationFailed,
-    /// Done, or failed because the target did not return in time.
-    DoneOrTargetLost,
 }
 
 /// The clients whose requests may fail.
@@ -60,12 +58,11 @@ impl MoveEnd {
         let failed_with = |reason: &str| {
             status["phase"] == "failed" && status["error"].as_str().is_some_and(|error| error.contains(reason))
         };
-        let done = status["phase"] == "done" && status["error"].is_null();
+
         match self {
-            Self::Done => done,
+            Self::Done => status["phase"] == "done" && status["error"].is_null(),
             Self::Cancelled => status["phase"] == "cancelled" && status["error"].is_null(),
             Self::VerificationFailed => failed_with("verification failed"),
-            Self::DoneOrTargetLost => done || failed_with("the target was lost in the cutover"),
         }
     }
 }
@@ -85,31 +82,15 @@ impl MoveCase {
     /// Returns the state in which the move must end.
     ///
     /// Failed processes return long before a move stops retrying (60 attempts or 5 minutes), so
-    /// most moves complete. The exception is a target that fails in the cutover, while writes are
-    /// blocked. The leader makes 3 attempts to undo the target's rename, and then aborts the move
-    /// and restores the source's schema without waiting for the target.
+    /// no fault fails a move.
     pub(super) fn expected_end(self) -> MoveEnd {
         match (self.action, self.moment) {
             (Action::CorruptCopy, _) => MoveEnd::VerificationFailed,
             // The switch is the commit point.
             (Action::Cancel, Moment::Switched | Moment::Cleaning) => MoveEnd::Done,
             (Action::Cancel, _) | (Action::Inject(..), Moment::Cancelling) => MoveEnd::Cancelled,
-            // A source of a resharding job can be a target too. A failpoint is reached as soon as one
-            // group is there, so another group may not have renamed its copies yet.
-            (Action::Inject(victim, _), Moment::Locked | Moment::Retiring | Moment::Retired | Moment::TakenOver)
-                if self.kind != JobKind::Move && victim != Victim::Leader =>
-            {
-                MoveEnd::DoneOrTargetLost
-            }
-            // From `TakenOver` on, the target's rename is durable and only its agent has to report
-            // it.
-            (Action::Inject(Victim::TargetAgent, _), Moment::TakenOver)
-            | (
-                Action::Inject(Victim::TargetAgent | Victim::TargetPostgres, _),
-                Moment::Locked | Moment::Retiring | Moment::Retired,
-            ) => MoveEnd::DoneOrTargetLost,
-            // Before the lock, every command is retried. After it, the move waits for the source or
-            // no longer needs it. A new leader can resume the move at any moment.
+            // Every command is retried, and a failed cutover is rolled back and repeated. A new leader
+            // can resume the move at any moment.
             (Action::Inject(..), _) => MoveEnd::Done,
         }
     }
@@ -187,41 +168,11 @@ mod tests {
     }
 
     #[test]
-    fn leader_failure_never_fails_a_move() {
-        let mut leaders = fault_cases(|moment, victim| victim == Victim::Leader && moment != Moment::Cancelling);
-        assert!(leaders.all(|case| case.expected_end() == MoveEnd::Done));
-    }
-
-    #[test]
-    fn faults_before_the_lock_never_fail_a_move() {
-        assert!(
-            fault_cases(|moment, _| BEFORE_LOCK.contains(&moment)).all(|case| case.expected_end() == MoveEnd::Done)
-        );
-    }
-
-    #[test]
-    fn only_target_faults_in_the_cutover_may_fail_a_move() {
-        let may_fail: Vec<String> = MoveCase::all(JobKind::Move)
-            .into_iter()
-            .filter(|case| case.expected_end() == MoveEnd::DoneOrTargetLost)
-            .map(|case| case.to_string().split_whitespace().collect::<Vec<_>>().join(" "))
-            .collect();
-        let mut expected = Vec::new();
-        for moment in ["locked", "retiring", "retired"] {
-            for victim in ["target-postgres", "target-agent"] {
-                expected.extend(["kill", "stop"].map(|fault| format!("move {moment} {fault} {victim}")));
+    fn faults_never_fail_a_job() {
+        for case in JobKind::value_variants().iter().copied().flat_map(MoveCase::all) {
+            if matches!(case.action, Action::Inject(..)) && case.moment != Moment::Cancelling {
+                assert_eq!(case.expected_end(), MoveEnd::Done, "{case}");
             }
-        }
-        expected.extend(["kill", "stop"].map(|fault| format!("move taken-over {fault} target-agent")));
-        assert_eq!(may_fail, expected);
-    }
-
-    #[test]
-    fn only_worker_faults_in_the_cutover_may_fail_a_resharding_job() {
-        for case in [JobKind::Split, JobKind::Spread, JobKind::Merge].into_iter().flat_map(MoveCase::all) {
-            let hits_worker = matches!(case.action, Action::Inject(victim, _) if victim != Victim::Leader);
-            let may_fail = hits_worker && case.moment.is_in_cutover() && case.moment != Moment::BeforeSwitch;
-            assert_eq!(case.expected_end() == MoveEnd::DoneOrTargetLost, may_fail, "{case}");
         }
     }
 
@@ -243,19 +194,14 @@ mod tests {
     #[test]
     fn end_is_matched_by_phase_and_error() {
         let status = |phase: &str, error: Option<&str>| json!({"phase": phase, "error": error});
-        let lost = status(
-            "failed",
-            Some("the target was lost in the cutover, so the move was aborted to unblock writes: timeout"),
-        );
         let hangs = status("failed", Some("an agent repeatedly failed to execute a move command"));
         let unequal = status("failed", Some("verification failed: table t differs"));
         let (done, cancelled) = (status("done", None), status("cancelled", None));
-        let all = [&done, &cancelled, &lost, &hangs, &unequal];
+        let all = [&done, &cancelled, &hangs, &unequal];
         let matched = |end: MoveEnd| all.map(|status| end.matches(status));
-        assert_eq!(matched(MoveEnd::Done), [true, false, false, false, false]);
-        assert_eq!(matched(MoveEnd::Cancelled), [false, true, false, false, false]);
-        assert_eq!(matched(MoveEnd::DoneOrTargetLost), [true, false, true, false, false]);
-        assert_eq!(matched(MoveEnd::VerificationFailed), [false, false, false, false, true]);
+        assert_eq!(matched(MoveEnd::Done), [true, false, false, false]);
+        assert_eq!(matched(MoveEnd::Cancelled), [false, true, false, false]);
+        assert_eq!(matched(MoveEnd::VerificationFailed), [false, false, false, true]);
         assert!(!MoveEnd::Cancelled.matches(&json!({"phase": "cancelled", "error": "why?"})));
     }
 

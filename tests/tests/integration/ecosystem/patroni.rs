@@ -18,14 +18,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// Pauses a move while the target is replicating from the source.
+/// Pauses a move after its initial copy and its index builds.
 const FAILPOINT: &str = "record-catching-up";
-const OUTAGE_LOGS: [&str; 4] = [
-    r#""code":"shard-unavailable""#,
-    "failed to commit a move step to the catalog; will retry",
-    "failed to drop a move's slots on a former primary",
-    "the PostgreSQL log may expose the replication password",
-];
+const OUTAGE_LOGS: [&str; 2] =
+    [r#""code":"shard-unavailable""#, "failed to commit a move step to the catalog; will retry"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Patroni and etcd"]
@@ -77,7 +73,7 @@ async fn group_under_patroni_loses_no_write_in_moves_and_failovers() {
     cluster.finish(&[&OUTAGE_LOGS[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
 }
 
-/// The move must fail, and must not leave its slot on the former leader.
+/// The move must fail, and must not leave its marker table on any member.
 async fn switchover_aborts_a_move(cluster: &Cluster, patroni: &PatroniCluster) {
     let (client, failpoint) = (cluster.client(), cluster.failpoint_dir().join(FAILPOINT));
     std::fs::write(&failpoint, "").unwrap();
@@ -89,12 +85,12 @@ async fn switchover_aborts_a_move(cluster: &Cluster, patroni: &PatroniCluster) {
     let aborted = moves::wait_until_finished(&client, id).await;
     assert!(aborted["error"].as_str().unwrap().contains("changed during the move"), "{aborted}");
 
-    let logical_slots = "select slot_name from pg_replication_slots where slot_type = 'logical'";
+    let move_tables = "select relname from pg_class where relname ~ '^move_[0-9]'";
     for member in MEMBERS {
         let dsn = patroni.dsn(member, "atoll");
-        poll::until("the move's slot to be dropped", TIMEOUT, async || {
-            let slots = sql::try_rows(&dsn, logical_slots).await?;
-            if slots.is_empty() { Ok(()) } else { Err(format!("member {member}: {slots:?}")) }
+        poll::until("the move's tables to be dropped", TIMEOUT, async || {
+            let tables = sql::try_rows(&dsn, move_tables).await?;
+            if tables.is_empty() { Ok(()) } else { Err(format!("member {member}: {tables:?}")) }
         })
         .await;
     }

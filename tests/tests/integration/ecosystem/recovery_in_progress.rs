@@ -69,13 +69,13 @@ async fn restore_resolves_the_jobs_that_were_in_progress() {
     cluster.finish(&[]).await;
 }
 
-/// Notes a time at which a move's target replicates from its source. A restore rolls the move back.
+/// Notes a time at which a move's target has a copy that lags its source. A restore rolls the move back.
 async fn pause_a_move(cluster: &Cluster, client: &TestClient) -> RestoreCase {
     let failpoint = Failpoint::arm(cluster, "record-catching-up");
     let id = moves::start(client, 0, other_group(client, 0).await).await;
     failpoint.wait_until_reached(TIMEOUT).await.unwrap();
     write_entries(client, "c", 20..50, "during the move").await;
-    let case = RestoreCase::new("a move is replicating", Timestamp::now(), client).await;
+    let case = RestoreCase::new("a move has copied its rows", Timestamp::now(), client).await;
     failpoint.release();
     reshard::wait_until_done(client, id).await;
     case

@@ -9,6 +9,7 @@ use cluster_tests::cluster::moves::{
     shard_of, start, wait_for_cleanup, wait_for_failpoint, wait_for_phase, wait_until_finished,
 };
 use cluster_tests::cluster::standbys::{PRIMARY_LOSS_LOGS, assert_no_lost_writes, primary, wait_until_healthy};
+use cluster_tests::support::poll;
 use cluster_tests::workload::traffic::{RequestRecord, TrafficGenerator};
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
 use http::Method;
@@ -19,7 +20,7 @@ use std::time::Duration;
 const WRITERS: u64 = 2;
 const WRITES_PER_STEP: usize = 30;
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// Pauses a move while the target is replicating from the source and nothing has been verified yet.
+/// Pauses a move after its index builds, when nothing has been verified yet.
 const FAILPOINT: &str = "record-catching-up";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,13 +44,15 @@ async fn move_is_aborted_when_either_primary_changes() {
         let primary = primary(&client, failing_group).await;
         let lost = cluster.layout().workers.into_iter().find(|worker| worker.name == primary).unwrap();
         cluster.kill_worker(&lost).await;
+        wait_for_phase(&client, id, &["cancelling"]).await;
+        resume_move(&cluster);
         assert_move_aborted(&cluster, id, scenario).await;
         wait_for_writes(&writers).await;
         cluster.start_member(&lost.name);
         wait_until_healthy(&client).await;
         wait_for_cleanup(&cluster, &client).await;
     }
-    blocked_subscriber_does_not_delay_a_switchover(&cluster, shard, [&to, &from], &writers).await;
+    blocked_catch_up_does_not_delay_a_switchover(&cluster, shard, [&to, &from], &writers).await;
     let moved = wait_until_finished(&client, start(&client, shard, &from).await).await;
     assert_eq!(moved["phase"], "done", "{moved}");
     wait_for_writes(&writers).await;
@@ -71,9 +74,9 @@ async fn move_is_aborted_when_either_primary_changes() {
     cluster.finish(&[&move_log_lines[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
 }
 
-/// Blocks the target's apply worker with a table lock, as an index build would. The source must
-/// still be able to switch over.
-async fn blocked_subscriber_does_not_delay_a_switchover(
+/// Blocks the target's catch-up with a table lock, while it holds a snapshot on the source. The source
+/// must still be able to switch over.
+async fn blocked_catch_up_does_not_delay_a_switchover(
     cluster: &Cluster,
     shard: u64,
     [source, target]: [&str; 2],
@@ -88,6 +91,14 @@ async fn blocked_subscriber_does_not_delay_a_switchover(
     let lock = format!("set idle_in_transaction_session_timeout = 0; begin; lock table s{shard:04}_g2.c in share mode");
     locker.batch_execute(&lock).await.unwrap();
     wait_for_writes(writers).await;
+
+    resume_move(cluster);
+    let waiters = format!("select from pg_locks where not granted and relation = 's{shard:04}_g2.c'::regclass");
+    poll::until("the catch-up to wait for the lock", TIMEOUT, async || {
+        locker.query(&waiters, &[]).await.unwrap().pop().ok_or_else(|| "no session waits".to_owned())
+    })
+    .await;
+
     // Choose the highest ID. Without a preferred standby, a failover breaks ties by the lowest ID.
     let standbys = workers.iter().filter(|worker| worker.group == source && worker.name != source_primary);
     let preferred = standbys.max_by_key(|worker| worker.id).unwrap();
@@ -105,11 +116,12 @@ async fn start_paused_move(cluster: &Cluster, shard: u64, to: &str) -> u64 {
     id
 }
 
-async fn assert_move_aborted(cluster: &Cluster, id: u64, scenario: &str) {
-    let client = cluster.client();
-    wait_for_phase(&client, id, &["cancelling"]).await;
+fn resume_move(cluster: &Cluster) {
     std::fs::remove_file(cluster.failpoint_dir().join(FAILPOINT)).unwrap();
-    let finished = wait_until_finished(&client, id).await;
+}
+
+async fn assert_move_aborted(cluster: &Cluster, id: u64, scenario: &str) {
+    let finished = wait_until_finished(&cluster.client(), id).await;
     assert_eq!(finished["phase"], "failed", "{scenario}: {finished}");
     assert!(finished["error"].as_str().unwrap().contains("changed during the move"), "{scenario}: {finished}");
     std::fs::remove_file(cluster.failpoint_dir().join(format!("{FAILPOINT}.reached"))).unwrap();

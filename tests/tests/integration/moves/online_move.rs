@@ -6,8 +6,10 @@
 
 use cluster_tests::api::command_line::CommandLine;
 use cluster_tests::cluster::moves::{shard_of, start, wait_for_cleanup, wait_for_phase, wait_until_finished};
+use cluster_tests::cluster::{reshard, sql};
 use cluster_tests::data::wordnet;
 use cluster_tests::data::wordnet::SampleEntry;
+use cluster_tests::faults::injectors::Failpoint;
 use cluster_tests::workload::traffic::{RequestRecord, TrafficGenerator, longest_gap};
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
@@ -101,6 +103,41 @@ async fn shard_moves_under_load_without_failed_requests() {
     assert!(output.stdout.contains("cancelled") && output.stdout.contains("done"), "{}", output.stdout);
     let output = atoll.run(&["move", "show", &id.to_string()]).await;
     assert!(output.stdout.contains("write pause"), "{}", output.stdout);
+    cluster.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn move_keeps_rows_outside_the_shards_range() {
+    let cluster = Cluster::start(ClusterOptions::new("move_stray_rows").workers(2).shards(2)).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({})).await.expect(201);
+
+    // The namespace `n` belongs to the shard that stays.
+    let shard = 1 - shard_of(&client, "c", "n").await.0;
+    let placement = reshard::placements(&client).await.remove(&shard).unwrap();
+    let workers = cluster.layout().workers;
+    let source = workers.iter().find(|worker| worker.group == placement.group).unwrap();
+    let target = workers.iter().find(|worker| worker.group != placement.group).unwrap();
+    let insert = async |key: &str| {
+        let statement = format!(
+            "insert into {}.c (namespace, key, version, created_at, updated_at) values ('n', '{key}', 1, now(), now())",
+            placement.schema
+        );
+        sql::rows(&source.owner_dsn(), &statement).await;
+    };
+
+    // The initial copy reads the first row, and a catch-up reads the second.
+    insert("early").await;
+    let failpoint = Failpoint::arm(&cluster, "warm");
+    let id = start(&client, shard, &target.group).await;
+    failpoint.wait_until_reached(Duration::from_secs(60)).await.unwrap();
+    insert("late").await;
+    failpoint.release();
+    reshard::wait_until_done(&client, id).await;
+
+    let moved = reshard::placements(&client).await.remove(&shard).unwrap();
+    let keys = sql::rows(&target.owner_dsn(), &format!("select key from {}.c order by key", moved.schema)).await;
+    assert_eq!(keys, ["early", "late"]);
     cluster.finish(&[]).await;
 }
 

@@ -1,5 +1,6 @@
-//! Verifies the status of a troubled move: the replication lag during index builds, the write pause
+//! Verifies the status of a troubled move: the copy's lag during index builds, the write pause
 //! of an aborted cutover, and the reason why the source retains the retired schema after the move.
+//! A move whose target cannot connect to the source reports why, and continues once that is fixed.
 //!
 //! In the cutover, the source retires (renames) its schema and the target takes over the shard. A
 //! failpoint is a file that pauses a process at the named step until the file is removed.
@@ -34,10 +35,8 @@ async fn move_status_reports_lag_write_pause_and_wait_reason() {
     }
 
     let id = start(&client, shard, &target.group).await;
-    wait_for_status(&client, id, "its replication lag", |status| {
-        status["phase"] == "indexing" && status["lag_bytes"].is_u64()
-    })
-    .await;
+    wait_for_status(&client, id, "its lag", |status| status["phase"] == "indexing" && status["lag_bytes"].is_u64())
+        .await;
     std::fs::remove_file(failpoint("warm")).unwrap();
 
     // The shard has no table throughout the measured interval, which is therefore a lower bound on
@@ -74,6 +73,34 @@ async fn move_status_reports_lag_write_pause_and_wait_reason() {
     .await;
     assert_no_lost_writes(&client, "c", &written).await;
     cluster.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stuck_move_reports_why_the_source_rejects_the_target() {
+    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("move_unreachable_source") };
+    let cluster = Cluster::start(options.workers(2).short_intervals()).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({})).await.expect(201);
+    let (shard, group) = shard_of(&client, "c", "n").await;
+    let (source, target): (Vec<_>, Vec<_>) =
+        cluster.layout().workers.into_iter().partition(|worker| worker.group == group);
+    let source_dsn = source[0].owner_dsn();
+
+    sql::rows(&source_dsn, "alter role atoll_move nologin").await;
+    let id = start(&client, shard, &target[0].group).await;
+    wait_for_reason(&client, id, "failed to connect to source group").await;
+    wait_for_reason(&client, id, "is not permitted to log in").await;
+
+    sql::rows(&source_dsn, "alter role atoll_move login connection limit 0").await;
+    wait_for_reason(&client, id, "too many connections for role").await;
+
+    sql::rows(&source_dsn, "alter role atoll_move connection limit -1").await;
+    assert_eq!(wait_until_finished(&client, id).await["phase"], "done");
+    cluster.finish(&[]).await;
+}
+
+async fn wait_for_reason(client: &TestClient, id: u64, reason: &str) {
+    wait_for_status(client, id, reason, |status| status["waits"].to_string().contains(reason)).await;
 }
 
 async fn wait_for_status(client: &TestClient, id: u64, description: &str, predicate: impl Fn(&Value) -> bool) -> Value {

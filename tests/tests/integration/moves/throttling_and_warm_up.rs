@@ -14,7 +14,8 @@ use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-const ROWS: usize = 2_500;
+/// More than 2 batches of the initial copy, so that partial progress is visible for several seconds.
+const ROWS: usize = 4_100;
 const DIMENSIONS: usize = 384;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -44,22 +45,13 @@ async fn move_is_throttled_reports_progress_and_warms_the_index() {
     let layout = cluster.layout();
     let target = layout.workers.iter().find(|worker| worker.group != from).unwrap();
 
-    // PostgreSQL cannot create the replication slot until open write transactions on the source
-    // have ended.
+    // An open write transaction on the source must not delay the copy.
     let source = layout.workers.iter().find(|worker| worker.group == from).unwrap();
-    let (writer, connection) = tokio_postgres::connect(&source.dsn, tokio_postgres::NoTls).await.unwrap();
-    let connection = tokio::spawn(connection);
-    writer.batch_execute("begin; select pg_current_xact_id()").await.unwrap();
-    let id = start(&client, shard, &target.group).await;
-    poll::until("the move to report its wait reason", TIMEOUT, async || {
-        let status = client.get(&format!("/v1/admin/moves/{id}")).await.expect(200).json();
-        let wait_reason = status["waits"].as_str().unwrap_or_default();
-        if wait_reason.contains("transactions on the source") { Ok(()) } else { Err(status.to_string()) }
-    })
-    .await;
+    let writer = sql::SqlSession::open(&source.dsn).await;
+    writer.run("set idle_in_transaction_session_timeout = 0; begin; select pg_current_xact_id()").await;
+
     let started_at = Instant::now();
-    drop(writer);
-    connection.await.unwrap().unwrap();
+    let id = start(&client, shard, &target.group).await;
     wait_for_phase(&client, id, &["copying"]).await;
     let mid_copy = poll::until("the copy to be partly done", TIMEOUT, async || {
         let status = client.get(&format!("/v1/admin/moves/{id}")).await.expect(200).json();
@@ -69,6 +61,8 @@ async fn move_is_throttled_reports_progress_and_warms_the_index() {
     })
     .await;
     assert_eq!((&mid_copy["indexes"], &mid_copy["waits"]), (&Value::Null, &Value::Null), "{mid_copy}");
+    writer.run("commit").await;
+
     wait_for_phase(&client, id, &["indexing", "catching-up", "verifying", "fencing", "switching", "cleaning"]).await;
     let copy_time = started_at.elapsed();
     // The limit is 1 MiB/s, and each row is larger than its vector.
@@ -103,9 +97,6 @@ async fn move_is_throttled_reports_progress_and_warms_the_index() {
         if scanned.len() == 1 { Ok(()) } else { Err(format!("{scanned:?}")) }
     })
     .await;
-    let throttle_objects = "select tgname from pg_trigger where tgfoid::regproc::text like '%copy_rate'
-                  union all select proname from pg_proc where proname = '_copy_rate'";
-    assert_eq!(sql::rows(&target.dsn, throttle_objects).await, Vec::<String>::new(), "the throttle must be removed");
     wait_for_cleanup(&cluster, &client).await;
     let output = CommandLine::new(client.base_url()).run(&["move", "show", &id.to_string()]).await;
     assert!(output.stdout.contains("done"), "{}", output.stdout);

@@ -235,7 +235,7 @@ async fn pinned_shard_is_reported_and_its_jobs_fail_without_retries() {
             perform nextval('public.attempts');
             raise insufficient_privilege using message = 'not allowed here', hint = 'ask the DBA';
         end $$;
-        create event trigger forbid on ddl_command_start when tag in ('CREATE PUBLICATION') execute function forbid()";
+        create event trigger forbid on ddl_command_start when tag in ('CREATE TABLE') execute function forbid()";
     sql::rows(&source.dsn, forbid).await;
     let failed = fixture.move_shard(*shard, target).await;
     assert!(

@@ -4,7 +4,6 @@
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
-use cluster_tests::cluster::sql;
 use cluster_tests::cluster::standbys::{PRIMARY_LOSS_LOGS, wait_until_healthy_with};
 use cluster_tests::faults::injectors::{coordinator_name, coordinator_pid, kill_workers};
 use cluster_tests::support::poll;
@@ -66,23 +65,6 @@ async fn wrong_standby_password_is_reported() {
         .await;
     }
     cluster.finish(&[&PRIMARY_LOSS_LOGS[..], &WORKER_LOSS_LOGS].concat()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unbounded_slot_wal_retention_is_reported() {
-    let cluster =
-        Cluster::start(ClusterOptions::new("slots_unbounded").short_intervals().coordinators(1).workers(1)).await;
-    let (client, dsn) = (cluster.client(), cluster.layout().workers[0].owner_dsn());
-    for (limit, is_reported) in [("-1", true), ("1GB", false)] {
-        sql::rows(&dsn, &format!("alter system set max_slot_wal_keep_size = '{limit}'")).await;
-        sql::rows(&dsn, "select pg_reload_conf()").await;
-        poll::until("the findings to reflect the setting", Duration::from_secs(60), async || {
-            let findings = client.get("/v1/admin/findings").await.expect(200).text();
-            if findings.contains("slots-unbounded") == is_reported { Ok(()) } else { Err(findings) }
-        })
-        .await;
-    }
-    cluster.finish(&[]).await;
 }
 
 /// If a dead server counted as a wrong password, a failover would remove every coordinator that has

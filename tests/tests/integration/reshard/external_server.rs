@@ -5,7 +5,7 @@
 
 use super::data::{self, COLLECTION};
 use cluster_tests::cluster::external_postgres::ExternalPostgres;
-use cluster_tests::cluster::{reshard, sql};
+use cluster_tests::cluster::reshard;
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::signal;
 use cluster_tests::{Cluster, ClusterOptions};
@@ -29,7 +29,7 @@ async fn external_server_without_a_superuser_is_a_target_and_a_source() {
     let mut cluster = Cluster::start(options.workers(1).without_cache()).await;
     let client = cluster.client();
     data::load(&client).await;
-    let server = create_server(&cluster).await;
+    let server = ExternalPostgres::create_with_limited_user(&cluster, "external", cluster.first_port() + 201).await;
     let config = server.write_agent_config(&cluster, "atoll", &[server.port()]);
     cluster.start_with_config("w2", &config);
     poll::until("the external worker to be up", TIMEOUT, async || {
@@ -56,24 +56,4 @@ async fn external_server_without_a_superuser_is_a_target_and_a_source() {
     cluster.wait_for_clean_exit("w2").await;
     server.kill().await;
     cluster.finish(&["the agent is not responding"]).await;
-}
-
-async fn create_server(cluster: &Cluster) -> ExternalPostgres {
-    let server = ExternalPostgres::create(cluster, "external", cluster.first_port() + 201).await;
-    let password = std::fs::read_to_string(server.password_file()).unwrap();
-    let create_role = format!("create role atoll login createrole replication password $${password}$$");
-    for statement in [
-        create_role.as_str(),
-        "grant pg_create_subscription, pg_read_all_stats to atoll",
-        "drop database atoll",
-        "create database atoll owner atoll encoding 'UTF8' template template0",
-        "alter system set wal_level = logical",
-        "alter system set max_slot_wal_keep_size = '4GB'",
-    ] {
-        sql::rows(&server.dsn("postgres"), statement).await;
-    }
-    sql::rows(&server.dsn("atoll"), "create extension vector").await;
-    server.kill().await;
-    server.start();
-    server
 }

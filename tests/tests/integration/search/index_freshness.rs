@@ -319,7 +319,7 @@ async fn standby_finds_a_transaction_that_commits_late() {
     cluster.finish(&[]).await;
 }
 
-/// Logical replication carries the source's transaction IDs, which mean nothing on the target.
+/// The source's transaction IDs mean nothing on the target, so the copied rows must get new ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moved_shard_has_a_warm_index_with_catch_up_writes() {
     let cluster = Cluster::start(ClusterOptions { shards: 2, ..ClusterOptions::new("index_move").workers(2) }).await;

@@ -58,7 +58,7 @@ async fn tls_only_postgres_supports_moves_and_certificate_rotation() {
         assert!(error.contains("no encryption"), "{error}");
     }
 
-    // The move's target uses TLS to subscribe to the source.
+    // The target's agent uses TLS to read the source.
     let (shard, from) = shard_of(&client, "c", "first-0").await;
     let to = cluster.layout().workers.into_iter().find(|worker| worker.group != from).unwrap().group;
     let id = start(&client, shard, &to).await;

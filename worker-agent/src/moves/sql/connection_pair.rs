@@ -1,10 +1,8 @@
-//! Two extra connections per move. One locks the shard or the marker table while the other writes
-//! a marker or takes a snapshot for checksums. The target also uses both to build its indexes.
+//! Two extra connections per move.
 //!
-//! The source opens them while it creates the replication slot, and the target during the initial
-//! copy. Steps that block writes therefore need not wait for a backend to start or warm its caches.
-//!
-//! A *marker* is a numbered row that the source writes to a replicated table, to track replication.
+//! On the source, one locks the shard while the other writes the final marker. The source opens them
+//! when the move starts, so the cutover need not wait for a backend to start. The target uses both
+//! to build its indexes, and to checksum and analyze its copies.
 
 use super::sessions::{STATEMENT_TIMEOUT, connect};
 use crate::postgres::error::PgError;

@@ -2,24 +2,23 @@
 //!
 //! This module also drops the sources' *retired* schemas, which the cutover renamed.
 
+use super::discard;
 use super::sessions::cancel_maintenance;
-use super::{discard, throttle};
+use super::spec::source_schemas;
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::ddl;
-use crate::schema::sql::foreign_objects::stale_schema;
+use crate::schema::sql::foreign_objects::{self, ForeignObject, stale_schema};
 use crate::schema::sql::move_records::{COPY_COMMENT_PREFIX, schema_exists};
 use atoll_proto::Generation;
-use atoll_proto::internal::agent::shard_schema;
+use atoll_proto::internal::agent::{IDEMPOTENCY_TABLE, shard_schema};
 use atoll_proto::internal::moves::{MoveProgress, MoveSpec, MoveTarget};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
 /// Creates this group's missing copies, each in one transaction and without secondary indexes.
-///
-/// `bytes_per_second` limits a subscription's initial copy, and 0 installs no limit.
-pub(super) async fn create(session: &PgSession, spec: &MoveSpec, bytes_per_second: u64) -> Result<(), PgError> {
+pub(super) async fn create(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
     for target in spec.local_targets() {
         let schema = spec.copy_schema(target);
         // Check the name first, because an interrupted attempt can commit the copy at any time.
@@ -47,11 +46,20 @@ pub(super) async fn create(session: &PgSession, spec: &MoveSpec, bytes_per_secon
             };
             statements.push_str(&create_table);
         }
-        statements.push_str(&throttle::create_statements(spec, &schema, bytes_per_second));
 
         session.run("create a copy's tables", &statements).await?;
     }
     Ok(())
+}
+
+/// Returns the objects of this group's sources that the move would not copy.
+///
+/// These are tables unknown to the catalog, and user objects that depend on the shard's tables,
+/// such as views, columns, triggers, foreign keys and publications.
+pub async fn uncopied_objects(session: &PgSession, spec: &MoveSpec) -> Result<Vec<ForeignObject>, PgError> {
+    let collections = spec.collections.iter().map(|collection| collection.name.as_str());
+    let managed_tables: Vec<String> = collections.chain([IDEMPOTENCY_TABLE]).map(str::to_owned).collect();
+    foreign_objects::find(session, &source_schemas(spec), &managed_tables).await
 }
 
 /// Returns the schema comment that marks a schema as this move's copy.
@@ -86,12 +94,11 @@ pub async fn find_all(session: &PgSession, spec: &MoveSpec) -> Result<Vec<String
 
 /// Returns the estimated row count and the size in bytes of this group's copies.
 pub async fn progress(session: &PgSession, spec: &MoveSpec) -> Result<MoveProgress, PgError> {
-    let statement = "select coalesce(sum(greatest(coalesce(p.tuples_processed, 0), s.n_live_tup)), 0)::bigint,
+    let statement = "select coalesce(sum(s.n_live_tup), 0)::bigint,
                             coalesce(sum(pg_total_relation_size(c.oid)), 0)::bigint
                        from pg_class c
                        join pg_namespace n on n.oid = c.relnamespace
                        left join pg_stat_all_tables s on s.relid = c.oid
-                       left join pg_stat_progress_copy p on p.relid = c.oid
                       where n.nspname = any ($1) and c.relkind = 'r' and c.relname <> '_idempotency'";
 
     let names: Vec<String> =
@@ -118,7 +125,6 @@ pub(super) async fn analyze(session: &PgSession, spec: &MoveSpec, schemas: &[Str
 /// move's comment is never dropped.
 pub async fn drop_all(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
     for schema in find_all(session, spec).await? {
-        throttle::remove(session, &schema).await?;
         let stale_name = stale_schema(spec.id, &schema);
         discard::drop_schema(session, schema, &stale_name, "").await?;
     }
@@ -129,8 +135,7 @@ pub async fn drop_all(session: &PgSession, spec: &MoveSpec) -> Result<(), PgErro
 ///
 /// # Errors
 ///
-/// Fails with a lock timeout after 200 ms if a reader still uses a schema. Waiting longer would
-/// delay other moves, because their slot creation waits for every write transaction.
+/// Fails with a lock timeout after 200 ms if a reader still uses a schema.
 pub async fn drop_retired(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
     for source in spec.local_sources() {
         let schema = spec.retired_schema(source);

@@ -1,11 +1,10 @@
 //! The write fence: table locks that block writes to a shard during the cutover, while the target
 //! applies the last changes. Reads continue.
 //!
-//! A *marker* is a numbered row that the source writes to a replicated table. Its arrival on the
-//! target proves that all earlier changes have arrived.
+//! A *marker* is a numbered snapshot of the source, up to which the target copies changes.
 
 use super::connection_pair::ConnectionPair;
-use super::marker_table::write_marker;
+use super::routed::markers;
 use super::schemas;
 use super::sessions::cancel_maintenance;
 use super::spec::{source_schemas, source_tables};
@@ -40,7 +39,7 @@ impl WriteFence {
     /// # Errors
     ///
     /// Fails if the locks are not all granted within `lock_timeout`, or if the source has failed
-    /// over or lost the move's replication slot.
+    /// over.
     pub async fn acquire(
         connections: &mut ConnectionPair,
         worker: &WorkerContext,
@@ -54,8 +53,8 @@ impl WriteFence {
         cancel_maintenance(&marker_session, &source_schemas(spec)).await?;
 
         let requested_at = Instant::now();
-        lock_shard(&lock_session, spec, "exclusive", lock_timeout).await?;
-        let marker = write_marker(&marker_session, spec).await?;
+        lock_shard(&lock_session, spec, lock_timeout).await?;
+        let marker = markers::write(&marker_session, spec, None).await?;
 
         Ok(Self { session: lock_session, spec: spec.clone(), phase_version, marker, requested_at })
     }
@@ -68,14 +67,9 @@ impl WriteFence {
     }
 }
 
-/// Begins a transaction and locks all tables of this group's sources in `mode`. A schema's
+/// Begins a transaction and locks all tables of this group's sources against writes. A schema's
 /// idempotency table comes first, which matches the writers' lock order.
-pub(super) async fn lock_shard(
-    session: &PgSession,
-    spec: &MoveSpec,
-    mode: &str,
-    lock_timeout: Duration,
-) -> Result<(), PgError> {
+async fn lock_shard(session: &PgSession, spec: &MoveSpec, lock_timeout: Duration) -> Result<(), PgError> {
     let tables = source_tables(spec, spec.collections.iter()).join(", ");
     // Only this timeout releases the locks of an agent that is suspended.
     let idle_timeout = (lock_timeout * 8).max(MIN_IDLE_IN_TRANSACTION_TIMEOUT);
@@ -86,7 +80,7 @@ pub(super) async fn lock_shard(
         "begin;
          set local idle_in_transaction_session_timeout = {};
          set local statement_timeout = {};
-         lock table {tables} in {mode} mode;
+         lock table {tables} in exclusive mode;
          set local statement_timeout = {}",
         idle_timeout.as_millis(),
         lock_timeout.as_millis().max(1),

@@ -72,8 +72,7 @@ impl CopyIndexPlan {
         Ok(Self { schemas, tables })
     }
 
-    /// Builds the missing indexes, which blocks the subscription. The sessions must have no statement
-    /// or lock timeouts.
+    /// Builds the missing indexes. The sessions must have no statement or lock timeouts.
     pub async fn build(&self, for_hnsw: &PgSession, for_secondary: &PgSession) -> Result<(), PgError> {
         // Autovacuum starts on the new tables, and yields its lock only after `deadlock_timeout`.
         let (existing, ()) = tokio::try_join!(
@@ -88,7 +87,6 @@ impl CopyIndexPlan {
 
             if let Some(hnsw) = hnsw.as_ref().filter(|hnsw| !hnsw.is_in(schema, &existing)) {
                 build_session::maximize_parallel_workers(for_hnsw, &table).await?;
-                // One transaction, because a second would queue behind the blocked subscription.
                 let statements = format!("{LOW_PRIORITY}\n{}", missing.concat());
                 let secondary = for_secondary.run("build indexes of a copy", &statements);
                 tokio::try_join!(Self::build_hnsw(for_hnsw, schema, collection, hnsw), secondary)?;

@@ -1,13 +1,12 @@
-//! The SQL for each step of a move. All steps share `spec`, `sessions` and `marker_table`.
+//! The SQL for each step of a move. All steps share `spec` and `sessions`.
 //!
-//! In order of use: [`copies`] creates the target's schemas. [`publication`] and [`subscription`]
-//! fill them by logical replication, which `throttle` rate-limits, or [`routed`] fills them in a
-//! resharding job. [`indexes`] and [`prewarm`] prepare the copies, and [`checksum`] verifies them.
-//! [`fence`] and [`schemas`] perform the cutover. Schemas that a restore has orphaned are handled
-//! in [`crate::schema::sql::orphans`].
+//! In order of use: `grants` lets the targets read the sources. [`copies`] creates the target's
+//! schemas, and [`routed`] fills them. [`indexes`] and [`prewarm`] prepare the copies, and
+//! [`checksum`] verifies them. [`fence`] and [`schemas`] perform the cutover. Schemas that a restore
+//! has orphaned are handled in [`crate::schema::sql::orphans`].
 //!
-//! A *marker* is a numbered row that the source writes to a replicated table. In the *cutover*, the
-//! source blocks writes and retires (renames) its schema, and the target takes over the shard.
+//! In the *cutover*, the source blocks writes and retires (renames) its schema, and the target takes
+//! over the shard.
 
 pub mod checksum;
 pub mod connection_pair;
@@ -16,20 +15,13 @@ pub(crate) mod discard;
 pub mod fence;
 mod grants;
 pub mod indexes;
-mod marker_table;
 pub mod prewarm;
-pub mod publication;
 pub mod routed;
 pub mod schemas;
 mod sessions;
 mod spec;
-pub mod subscription;
-pub mod subscription_log;
-mod throttle;
 
-pub use marker_table::{last_marker, write_marker};
 pub use sessions::{NO_TIMEOUT, STATEMENT_TIMEOUT, connect, connect_for_cleanup, terminate_sessions};
-pub use spec::is_routed;
 
 use crate::postgres::bigint::to_bigint;
 use crate::postgres::error::PgError;

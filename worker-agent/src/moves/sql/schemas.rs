@@ -5,12 +5,11 @@
 //! fencing token. A delayed command therefore cannot redo a rename that a later phase has undone.
 //!
 //! A *generation* numbers a shard's placements, and is part of its schema name. The *fence* is the
-//! transaction that blocks writes on the source. A *marker* is a numbered row that the source
-//! writes to a replicated table. Its arrival on the target proves that all earlier changes have
-//! arrived.
+//! transaction that blocks writes on the source. A *marker* is a numbered snapshot of the source. It
+//! has *arrived* once the copies contain every change that it sees.
 
 use super::copies;
-use super::spec::{is_routed, source_schemas};
+use super::spec::source_schemas;
 use crate::postgres::bigint::{from_bigint, to_bigint};
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
@@ -20,9 +19,6 @@ use atoll_proto::internal::moves::MoveSpec;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use std::time::{Duration, Instant};
 
-/// Upper bound of the wait for an asynchronous standby after a move's takeover. The wait extends the
-/// write pause.
-const MAX_STANDBY_TIMEOUT: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The recorded retirement of a group's sources.
@@ -103,25 +99,6 @@ pub async fn take_over(session: &PgSession, spec: &MoveSpec, phase_version: Cata
     Ok(true)
 }
 
-/// Waits for an asynchronous standby to flush the takeover, for a part of the write pause limit
-/// `max_pause`. Returns true if the cutover may continue.
-///
-/// A move continues either way. A resharding job does not, because a failover would also empty the
-/// shards that stay on this group.
-pub async fn replicate_takeover(session: &PgSession, spec: &MoveSpec, max_pause: Duration) -> Result<bool, PgError> {
-    if is_routed(spec) {
-        wait_for_async_standby(session, max_pause / 4).await
-    } else {
-        wait_for_async_standby(session, standby_timeout(max_pause)).await.map(|_| true)
-    }
-}
-
-/// Returns the time to wait for a standby, which leaves most of the write pause to the other
-/// cutover steps.
-fn standby_timeout(max_pause: Duration) -> Duration {
-    (max_pause / 4).min(MAX_STANDBY_TIMEOUT)
-}
-
 /// Waits up to `timeout` for any standby to flush all WAL committed so far. Returns false if none
 /// has. Returns true at once if replication is synchronous or there is no standby.
 ///
@@ -181,15 +158,4 @@ pub async fn undo_renames(session: &PgSession, spec: &MoveSpec) -> Result<(), Pg
     }
 
     session.run("undo a move's schema renames", &statements).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn standby_timeout_is_a_quarter_of_the_pause_up_to_the_cap() {
-        let timeouts = [60, 130, 4_000].map(|ms| standby_timeout(Duration::from_millis(ms)));
-        assert_eq!(timeouts, [15_000, 32_500, 100_000].map(Duration::from_micros));
-    }
 }

@@ -1,13 +1,8 @@
-//! Derives a move's transport, schemas and tables from its specification.
+//! Derives a move's schemas and tables from its specification.
 
 use crate::postgres::quoting::qualified;
 use atoll_proto::internal::agent::{DesiredCollection, IDEMPOTENCY_TABLE};
-use atoll_proto::internal::moves::{MoveSource, MoveSpec, MoveTransport};
-
-/// Returns true if the move is a resharding job, whose rows the targets' agents copy themselves.
-pub fn is_routed(spec: &MoveSpec) -> bool {
-    matches!(spec.transport, MoveTransport::RoutedCopy { .. })
-}
+use atoll_proto::internal::moves::{MoveSource, MoveSpec};
 
 /// Returns the schema names of this group's sources before the cutover.
 pub(super) fn source_schemas(spec: &MoveSpec) -> Vec<String> {

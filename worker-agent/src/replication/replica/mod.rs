@@ -7,8 +7,7 @@
 //!
 //! A group's *generation* is its failover epoch. Each promoted primary commits a *generation
 //! record*, a row in `atoll.generation`. A *detached* standby streams from no server, and it is
-//! *fenced* once its WAL position can no longer advance. A *move* copies a shard to another group
-//! by logical replication.
+//! *fenced* once its WAL position can no longer advance.
 
 mod disk_space;
 mod error;
@@ -27,7 +26,6 @@ use crate::config::secret::Secret;
 use crate::indexes::segments::change_feed;
 use crate::postgres::connect::ConnectOptions;
 use crate::postgres::error::PgError;
-use crate::postgres::move_slots;
 use crate::postgres::session::PgSession;
 use crate::server::account::ServerAccount;
 use crate::server::install::find::PostgresInstall;
@@ -172,9 +170,7 @@ impl ReplicaServer {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
 
-        // Shutdown waits for logical subscribers to catch up, which takes long if one is building
-        // indexes. Drop the moves' slots, because a switchover aborts those moves anyway.
-        Ok(move_slots::drop_all_slots(&session).await?)
+        Ok(())
     }
 
     /// Writes a checkpoint to shorten a later shutdown. A failure is harmless.
@@ -189,10 +185,6 @@ impl ReplicaServer {
     }
 
     /// Starts streaming from `worker`.
-    ///
-    /// First drops any move slots left from this server's time as a primary. Those moves were
-    /// aborted, and their slots would retain WAL here and dead system catalog rows on the new
-    /// primary.
     pub async fn follow(
         &self,
         replica_id: ReplicaId,
@@ -203,7 +195,6 @@ impl ReplicaServer {
         let ips = self.resolve(address).await;
         let conninfo = self.primary_conninfo(replica_id, address, &ips)?;
 
-        move_slots::drop_all_slots(&self.owner_options()?.connect(QUERY_TIMEOUT).await?).await?;
         self.apply_config(&ReplicaConfig::Following { worker, conninfo: &conninfo }).await
     }
 

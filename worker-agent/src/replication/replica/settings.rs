@@ -85,8 +85,7 @@ impl ReplicaConfig<'_> {
         let read_only = matches!(self, Self::Draining { .. });
 
         // On a standby, a short `wal_receiver_timeout` detects an unresponsive primary quickly. On
-        // a primary, it applies to the logical replication workers of incoming shard moves. When
-        // idle, they wake only once per second, and a move's source may be busy for a long time.
+        // a primary, it applies to an administrator's subscriptions, and has PostgreSQL's default.
         let receiver_timeout = match self {
             Self::Detached | Self::Following { .. } => format!("{}ms", timing.wal_receiver_timeout_ms()),
             Self::Primary { .. } | Self::Draining { .. } => "60s".to_owned(),
@@ -227,7 +226,7 @@ mod tests {
         assert_eq!(primary.replace("read_only = false", "read_only = true"), draining);
         assert!(
             primary.contains("wal_receiver_timeout = 60s"),
-            "a 1 s timeout would disconnect a move's subscription from an idle source"
+            "a 1 s timeout would disconnect a subscription from an idle source"
         );
         assert!(ReplicaConfig::Detached.render(TIMING, 1_024).contains("default_transaction_read_only = false"));
     }
@@ -263,7 +262,7 @@ mod tests {
         assert_eq!(parse_synchronous_set(&join_names(three.iter())), Some(three));
         assert_eq!(parse_synchronous_set(""), None);
         assert_eq!(parse_replica_name("w1_i2"), Some(ReplicaId { worker: WorkerId(1), incarnation: Incarnation(2) }));
-        assert_eq!(parse_replica_name("atoll_move_3"), None);
+        assert_eq!(parse_replica_name("subscriber_3"), None);
         assert_eq!(parse_replica_name(REPAIR_APPLICATION_NAME), None);
     }
 }

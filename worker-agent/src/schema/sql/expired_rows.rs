@@ -1,7 +1,7 @@
 //! Deletes expired entries, idempotency records older than 24 hours, and old tombstones.
 //!
 //! A *tombstone* is a row in `atoll.deleted_rows` from which agents learn to remove a deleted entry
-//! from their indexes, and from the copies of a resharding job. Expiry writes no
+//! from their indexes, and from the copies of a move. Expiry writes no
 //! tombstones if neither needs them.
 
 use crate::postgres::bigint::from_bigint;
@@ -9,7 +9,7 @@ use crate::postgres::error::PgError;
 use crate::postgres::parameter::TypedParameter;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
-use crate::schema::sql::move_records::{IS_RESHARDING_SOURCE, RESHARDING_LOCK_KEYS};
+use crate::schema::sql::move_records::{IS_MOVE_SOURCE, MOVE_SOURCE_LOCK_KEYS};
 use crate::schema::sql::table_spec::COMMENT_PREFIX;
 use atoll_proto::internal::agent::IDEMPOTENCY_TABLE;
 use std::collections::HashMap;
@@ -49,7 +49,7 @@ struct ExpiryRule {
     /// An indexed timestamp column, in whose order the rows are deleted.
     column: &'static str,
     condition: String,
-    /// True if only a resharding job would read the table's tombstones.
+    /// True if only a move would read the table's tombstones.
     skips_tombstones: bool,
 }
 
@@ -99,11 +99,11 @@ impl ExpiryRule {
     /// Agents read tombstones within seconds. One that has missed some rebuilds the table's index. A
     /// tombstone outlives all older transactions, so that a current cursor covers every purged one.
     ///
-    /// A resharding job needs every tombstone that its first marker's snapshot does not see. That
+    /// A move needs every tombstone that its first marker's snapshot does not see. That
     /// snapshot is taken after the marker table commits, so the check must be in the same statement.
     fn for_tombstones() -> Self {
         let condition = format!(
-            "deleted_at < now() - interval '15 minutes' and not {IS_RESHARDING_SOURCE} \
+            "deleted_at < now() - interval '15 minutes' and not {IS_MOVE_SOURCE} \
              and (written < pg_snapshot_xmin(pg_current_snapshot()) or written >= pg_snapshot_xmax(pg_current_snapshot()))"
         );
         Self { table: TOMBSTONE_TABLE.to_owned(), column: "deleted_at", condition, skips_tombstones: false }
@@ -141,15 +141,15 @@ impl ExpiryRule {
     }
 
     /// Returns the statements that begin a batch. `atoll.record_deletes()` reads the setting. The
-    /// lock keeps a resharding job from starting until the batch has committed.
+    /// lock keeps a move from starting until the batch has committed.
     fn begin_sql(&self) -> String {
         if !self.skips_tombstones {
             return BEGIN_BATCH.to_owned();
         }
 
         format!(
-            "{BEGIN_BATCH}; select pg_advisory_xact_lock_shared({RESHARDING_LOCK_KEYS}); \
-             select set_config('atoll.skip_tombstones', (not {IS_RESHARDING_SOURCE})::text, true)"
+            "{BEGIN_BATCH}; select pg_advisory_xact_lock_shared({MOVE_SOURCE_LOCK_KEYS}); \
+             select set_config('atoll.skip_tombstones', (not {IS_MOVE_SOURCE})::text, true)"
         )
     }
 

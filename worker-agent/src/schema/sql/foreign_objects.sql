@@ -22,9 +22,6 @@ dependents (nspname, relname, class, object, part) as (
                when 'pg_trigger'::regclass then exists (
                    select from pg_trigger t join pg_proc p on p.oid = t.tgfoid
                     where t.oid = d.objid and p.pronamespace = 'atoll'::regnamespace)
-               when 'pg_publication_rel'::regclass then exists (
-                   select from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
-                    where r.oid = d.objid and p.pubname ~ '^atoll_move_[0-9]+$')
                else false end
     union
     select nspname, relname, 'pg_class'::regclass, inhparent, 0

@@ -9,21 +9,19 @@ use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use atoll_proto::internal::agent::DesiredState;
-use atoll_proto::internal::moves::retired_schema;
+use atoll_proto::internal::moves::{marker_table, retired_schema};
 use atoll_proto::{CatalogVersion, MoveId};
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
 /// The start of the comment that marks a schema as a move's copy. The move's ID follows.
 pub(crate) const COPY_COMMENT_PREFIX: &str = "atoll move";
-/// An SQL condition that holds while this server is a source of any resharding job. Only the marker
-/// table of such a job has the column `snapshot`.
-pub(crate) const IS_RESHARDING_SOURCE: &str = "exists (select from pg_class c \
-    join pg_attribute a on a.attrelid = c.oid \
-    where c.relnamespace = 'atoll'::regnamespace and c.relname ~ '^move_[0-9]+$' and a.attname = 'snapshot')";
-/// The 2 keys of an advisory lock. The transaction that makes [`IS_RESHARDING_SOURCE`] true holds it
+/// An SQL condition that holds while this server is a source of any move, and so has a marker table.
+pub(crate) const IS_MOVE_SOURCE: &str =
+    "exists (select from pg_class where relnamespace = 'atoll'::regnamespace and relname ~ '^move_[0-9]+$')";
+/// The 2 keys of an advisory lock. The transaction that makes [`IS_MOVE_SOURCE`] true holds it
 /// exclusively, and a delete without tombstones holds it in shared mode. The job's first marker
 /// therefore sees every such delete.
-pub(crate) const RESHARDING_LOCK_KEYS: &str = "1635020653, 0";
+pub(crate) const MOVE_SOURCE_LOCK_KEYS: &str = "1635020653, 0";
 
 /// Returns the original names of the schemas that moves have retired here. They must not be
 /// recreated.
@@ -31,6 +29,32 @@ pub async fn retired_schemas(session: &PgSession) -> Result<Vec<String>, PgError
     let statement = "select unnest(retired) from atoll.moves";
     let rows = session.query("list the retired schemas", statement, &[]).await?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
+}
+
+/// Returns an upper bound of the WAL, in bytes, whose changes a move's copies lack. Returns `None`
+/// unless this server is a source of the move.
+///
+/// The leader requests a marker once the previous one has arrived, so the WAL is measured from the
+/// second latest marker.
+pub async fn lag_bytes(session: &PgSession, id: MoveId) -> Result<Option<u64>, PgError> {
+    let operation = "measure a move's lag";
+    let markers = qualified("atoll", &marker_table(id));
+
+    let is_source: bool = session.query_one(operation, "select to_regclass($1) is not null", &[&markers]).await?.get(0);
+    if !is_source {
+        return Ok(None);
+    }
+
+    let statement = format!(
+        "select pg_wal_lsn_diff(pg_current_wal_lsn(), min(lsn))::bigint
+           from (select lsn from {markers} order by marker desc limit 2) as latest"
+    );
+    match session.query_one(operation, &statement, &[]).await {
+        Ok(row) => Ok(row.get::<_, Option<i64>>(0).map(from_bigint)),
+        // The move's cleanup is dropping the table.
+        Err(error) if error.is_undefined_table() || error.is_lock_timeout() => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 /// Deletes the records of the moves that are finished as of catalog version `as_of`.
@@ -41,18 +65,16 @@ pub async fn delete_finished(session: &PgSession, open_moves: &[MoveId], as_of: 
     Ok(())
 }
 
-/// Drops the marker, progress and sentinel tables of finished resharding jobs.
+/// Drops the marker, progress and sentinel tables of finished moves.
 ///
 /// They remain if the catalog was restored, or if a standby was promoted without their drop. A marker
 /// table would keep tombstones from expiring.
 pub async fn drop_finished_tables(session: &PgSession, desired: &DesiredState) -> Result<(), PgError> {
-    let operation = "drop the tables of finished resharding jobs";
+    let operation = "drop the tables of finished moves";
     // The pattern's fixed prefix makes this an index scan.
-    let statement = "select relname::text, split_part(relname::text, '_', 2)::bigint from pg_class c
+    let statement = "select relname::text, split_part(relname::text, '_', 2)::bigint from pg_class
                       where relname ~ '^move_[0-9]{1,18}(_progress|_sentinel)?$'
-                        and relnamespace = 'atoll'::regnamespace and relkind = 'r'
-                        and exists (select from pg_attribute
-                                     where attrelid = c.oid and attname in ('snapshot', 'intact'))";
+                        and relnamespace = 'atoll'::regnamespace and relkind = 'r'";
 
     for row in session.query(operation, statement, &[]).await? {
         let id = MoveId(from_bigint(row.get(1)));

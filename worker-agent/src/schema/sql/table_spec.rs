@@ -59,7 +59,7 @@ const REJECT_TRUNCATE: TriggerSpec = TriggerSpec {
 };
 
 /// The triggers of a collection's table. All but the first let agents find changed and deleted rows.
-/// Logical replication, which applies a move's changes, fires only row-level triggers in mode `always`
+/// An administrator's logical replication fires only row-level triggers in mode `always`
 /// or `replica`.
 const COLLECTION_TRIGGERS: [TriggerSpec; 5] = [
     REJECT_TRUNCATE,
@@ -209,7 +209,7 @@ fn column(name: &'static str, definition: &str) -> ColumnSpec {
 }
 
 /// Returns the column for the last writer's transaction ID. Together with the triggers, it tracks
-/// changes for the search indexes and for resharding jobs.
+/// changes for the search indexes and for moves.
 fn written_column() -> ColumnSpec {
     ColumnSpec { default: Some("pg_current_xact_id()"), ..column("written", "xid8 not null") }
 }

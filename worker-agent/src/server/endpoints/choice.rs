@@ -155,7 +155,6 @@ mod tests {
             system_identifier: identifier.map(str::to_owned),
             claimed_by: worker.map(str::to_owned),
             timeline,
-            has_abandoned_slots: false,
         }
     }
 

@@ -4,7 +4,6 @@
 //! agent probes each endpoint, picks the writable one, and verifies that it holds this
 //! worker's data.
 
-mod abandoned_slots;
 mod choice;
 pub mod claim;
 mod probe;
@@ -60,8 +59,6 @@ struct ProbeRound {
     choice: PrimaryChoice,
     /// A description of each endpoint's state.
     details: String,
-    /// The worker's standbys that have slots left over from a move.
-    with_abandoned_slots: Vec<usize>,
 }
 
 impl EndpointSelector {
@@ -109,22 +106,13 @@ impl EndpointSelector {
     }
 
     /// Probes the endpoints, and returns true if the primary is no longer the selected endpoint.
-    /// Otherwise, drops the slots that moves left on former primaries.
     pub async fn has_primary_changed(&mut self, worker: &WorkerContext) -> bool {
         if !self.has_multiple() {
             return false;
         }
 
         let round = self.probe_all(worker).await;
-        if round.choice.primary != self.current {
-            return round.choice.primary.is_some();
-        }
-
-        let options = worker.connect_options();
-        for index in round.with_abandoned_slots {
-            Box::pin(abandoned_slots::drop_on(&options, &self.endpoints[index])).await;
-        }
-        false
+        round.choice.primary.is_some() && round.choice.primary != self.current
     }
 
     /// Probes all endpoints concurrently.
@@ -156,8 +144,7 @@ impl EndpointSelector {
         let claim_only = choice.primary.is_some_and(|primary| probes[&primary].system_identifier.is_none());
         self.log_changes(&choice, claim_only);
 
-        probes.retain(|index, probe| probe.has_abandoned_slots && !choice.rejected.contains_key(index));
-        ProbeRound { choice, details, with_abandoned_slots: probes.into_keys().collect() }
+        ProbeRound { choice, details }
     }
 
     /// Returns each endpoint's state, for an error message.

@@ -7,7 +7,7 @@ use crate::postgres::session::PgSession;
 use crate::server::info;
 use std::time::Duration;
 
-pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of probing one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,8 +21,6 @@ pub(super) struct EndpointProbe {
     /// The current timeline ID, which increases with each promotion. `None` if the server is
     /// read-only or the query failed.
     pub(super) timeline: Option<u32>,
-    /// True for a standby that still has the slot of a move that began while it was the primary.
-    pub(super) has_abandoned_slots: bool,
 }
 
 impl EndpointProbe {
@@ -36,8 +34,7 @@ impl EndpointProbe {
         let claimed_by = if row.get("has_claim") { claim::read(&session).await? } else { None };
         let timeline = if accepts_writes { read_timeline(&session).await? } else { None };
 
-        let has_abandoned_slots = row.get("has_abandoned_slots");
-        Ok(Self { accepts_writes, system_identifier, claimed_by, timeline, has_abandoned_slots })
+        Ok(Self { accepts_writes, system_identifier, claimed_by, timeline })
     }
 }
 

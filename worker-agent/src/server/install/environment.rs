@@ -11,7 +11,7 @@ pub(crate) fn clean_environment(command: &mut Command) {
         }
     }
 
-    // As a logical replication subscriber, PostgreSQL looks for a client certificate in `$HOME`. It
+    // As a replication client, PostgreSQL looks for a client certificate in `$HOME`. It
     // may have no access to the agent user's home directory.
     command.env("LC_ALL", "C").env("HOME", "/").current_dir("/");
 }

@@ -132,13 +132,11 @@ impl ServerSettings {
              jit = off\n\
              fsync = {fsync}\n\
              full_page_writes = on\n\
-             wal_level = logical\n\
+             wal_level = replica\n\
              {wal_limits}\
              max_wal_senders = 20\n\
              max_replication_slots = 20\n\
              max_worker_processes = 24\n\
-             max_logical_replication_workers = 12\n\
-             max_sync_workers_per_subscription = 3\n\
              wal_retrieve_retry_interval = 1s\n\
              hot_standby = on\n\
              autovacuum = on\n\

@@ -20,15 +20,13 @@ const fn from_replica_conf(name: &'static str) -> RequiredSetting {
     RequiredSetting { name, value: None }
 }
 
-/// A committed write survives a crash, and damage is reported instead of being skipped. Shard
-/// moves need `wal_level = logical`.
-const DURABILITY: [RequiredSetting; 6] = [
+/// A committed write survives a crash, and damage is reported instead of being skipped.
+const DURABILITY: [RequiredSetting; 5] = [
     fixed("full_page_writes", "on"),
     fixed("data_sync_retry", "off"),
     fixed("zero_damaged_pages", "off"),
     fixed("ignore_checksum_failure", "off"),
     fixed("ignore_invalid_pages", "off"),
-    fixed("wal_level", "logical"),
 ];
 
 /// The primary counts exactly the in-sync standbys, and a fenced standby receives no more WAL.

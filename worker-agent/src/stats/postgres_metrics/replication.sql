@@ -1,24 +1,19 @@
--- Replication slots and WAL senders by purpose: moves, the group's standbys and base backups, and
+-- Replication slots and WAL senders by purpose: the group's standbys and base backups, and
 -- others. Lag and retained WAL are the maximum per purpose.
 with wal as (
     select case when pg_is_in_recovery() then pg_last_wal_receive_lsn() else pg_current_wal_lsn() end as lsn
 ), slots as (
-    select case when slot_name ~ '^(atoll_move_|pg_[0-9]+_sync_)' then 'move'
-                -- A base backup's slot is named after a PID, so match its sender. Standbys use no slot.
-                when application_name = 'atoll_copy' then 'standby'
+    -- A base backup's slot is named after a PID, so match its sender. Standbys use no slot.
+    select case when application_name = 'atoll_copy' then 'standby'
                 else 'other'
            end as purpose,
            count(*) as total,
-           -- A table synchronization slot is inactive during COPY, but its sender has the slot's name.
-           count(*) filter (
-               where not active and not exists (select from pg_stat_replication r where r.application_name = slot_name)
-           ) as inactive,
+           count(*) filter (where not active) as inactive,
            max(pg_wal_lsn_diff(wal.lsn, restart_lsn)) as retained
       from pg_replication_slots left join pg_stat_replication on pid = active_pid cross join wal
      group by 1
 ), senders as (
-    select case when application_name ~ '^(atoll_move_|pg_[0-9]+_sync_)' then 'move'
-                when application_name ~ '^(w[0-9]+_i[0-9]+|atoll_copy)$' then 'standby'
+    select case when application_name ~ '^(w[0-9]+_i[0-9]+|atoll_copy)$' then 'standby'
                 else 'other'
            end as purpose,
            count(*) as total,
@@ -36,6 +31,6 @@ select purpose,
        coalesce(senders.total, 0)::float8 as postgres_senders,
        coalesce(senders.lag_bytes, 0)::float8 as postgres_replication_lag_bytes,
        coalesce(senders.lag_seconds, 0)::float8 as postgres_replication_lag_seconds
-  from (values ('move'), ('standby'), ('other')) as known (purpose)
+  from (values ('standby'), ('other')) as known (purpose)
   left join slots using (purpose)
   left join senders using (purpose)

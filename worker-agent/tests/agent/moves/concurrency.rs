@@ -16,7 +16,7 @@ use std::time::Duration;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longer than `WAIT_TIMEOUT`, so that the fence (a lock against writes) outlasts any wait.
 const MAX_PAUSE_MS: u32 = 120_000;
-/// Blocks the commit of every `DROP TABLE` until this session releases advisory lock 1. A move's
+/// Blocks the commit of every table drop until this session releases advisory lock 1. A move's
 /// cleanup drops its marker table (`atoll.move_<id>`) and revokes `USAGE` in one transaction.
 const BLOCK_DROP_COMMITS: &str = "
     create table public.drops ();
@@ -29,11 +29,11 @@ const BLOCK_DROP_COMMITS: &str = "
     end $$;
     create constraint trigger hold after insert on public.drops initially deferred \
     for each row execute function public.hold();
-    create event trigger note_drop on ddl_command_end when tag in ('drop table') execute function public.note_drop();
+    create event trigger note_drop on sql_drop when tag in ('drop table') execute function public.note_drop();
     select pg_advisory_lock(1)";
 /// Blocks the third `REVOKE` until this session releases advisory lock 1. In a move's cleanup, that
-/// is the one for the `atoll` schema.
-const BLOCK_LAST_REVOKE: &str = "
+/// is the first one for a privilege that all outgoing moves share.
+const BLOCK_SHARED_REVOKE: &str = "
     create sequence public.revokes;
     create function public.hold() returns event_trigger language plpgsql as $$ begin
         perform pg_advisory_xact_lock_shared(1) where nextval('public.revokes') = 3;
@@ -62,7 +62,7 @@ async fn finishing_move_does_not_revoke_usage_from_a_starting_move() {
     let (agent, owner, [first_move, second_move]) = start_two_moves(&fixture).await;
     finish_move(&agent, &second_move).await;
     let next_move = MoveSpec { id: MoveId(5), ..second_move };
-    owner.run("block the last revoke", BLOCK_LAST_REVOKE).await.unwrap();
+    owner.run("block the revoke", BLOCK_SHARED_REVOKE).await.unwrap();
     let start_next = async {
         wait_for_rows(&owner, BLOCKED_LOCKS, 1).await;
         agent.run_command(&next_move, 22, MoveOperation::PrepareSource, WAIT_TIMEOUT).await;
@@ -80,7 +80,10 @@ async fn finishing_move_does_not_revoke_usage_from_a_starting_move() {
 async fn usage_is_retained_for_outgoing_moves_but_not_incoming_ones() {
     let fixture = WorkerFixture::new("usage-sequential").await;
     let (agent, owner, [first_move, second_move]) = start_two_moves(&fixture).await;
-    owner.run("create an incoming move's marker table", "create table atoll.move_9 (marker bigint)").await.unwrap();
+    owner
+        .run("create an incoming move's progress table", "create table atoll.move_9_progress (snapshot text)")
+        .await
+        .unwrap();
     finish_move(&agent, &first_move).await;
     assert!(has_schema_usage(&owner).await);
     finish_move(&agent, &second_move).await;
@@ -101,7 +104,7 @@ async fn move_cuts_over_and_rolls_back_while_another_is_fenced() {
     agent.stop();
 }
 
-/// Starts the agent and creates the publications for moves of two of its shards.
+/// Starts the agent and prepares the moves of two of its shards.
 async fn start_two_moves(fixture: &WorkerFixture) -> (RunningAgent, PgSession, [MoveSpec; 2]) {
     let state = desired_state(2, vec![collection(5, "memories")], Vec::new());
     let shard = &state.shards[0];

@@ -11,7 +11,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// on a slow machine.
 const MAX_PAUSE_MS: u32 = 60_000;
 /// Makes commits asynchronous by default, and records the `synchronous_commit` value in effect for
-/// each publication change and schema rename.
+/// the marker table's creation and drop, and for each schema rename.
 const RECORD_COMMIT_MODES: &str = "
     alter database atoll set synchronous_commit = off;
     create table public.changes (number serial, change text);
@@ -19,7 +19,8 @@ const RECORD_COMMIT_MODES: &str = "
         insert into public.changes (change) values (lower(tg_tag) || ': ' || current_setting('synchronous_commit'));
     end $$;
     create event trigger note_change on ddl_command_end
-        when tag in ('create publication', 'alter schema', 'drop publication') execute function public.note_change()";
+        when tag in ('create table', 'alter schema') execute function public.note_change();
+    create event trigger note_drop on sql_drop when tag in ('drop table') execute function public.note_change()";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn source_commands_commit_synchronously_despite_database_default() {
@@ -42,6 +43,6 @@ async fn source_commands_commit_synchronously_despite_database_default() {
     }
     let changes = owner.query("list changes", "select change from public.changes order by number", &[]).await.unwrap();
     let changes: Vec<&str> = changes.iter().map(|row| row.get(0)).collect();
-    assert_eq!(changes, ["create publication: on", "alter schema: on", "alter schema: on", "drop publication: on"]);
+    assert_eq!(changes, ["create table: on", "alter schema: on", "alter schema: on", "drop table: on"]);
     agent.stop();
 }

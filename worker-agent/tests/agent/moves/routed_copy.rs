@@ -8,7 +8,7 @@ use crate::support::{GROUP, RunningAgent, WorkerFixture, collection, desired_sta
 use atoll_agent::postgres::session::PgSession;
 use atoll_agent::schema::sql::expired_rows::{ExpiryCursors, delete_expired};
 use atoll_agent::schema::sql::move_records::drop_finished_tables;
-use atoll_proto::internal::moves::{MoveOperation, MoveSource, MoveSpec, MoveTarget, MoveTransport};
+use atoll_proto::internal::moves::{MoveOperation, MoveSource, MoveSpec, MoveTarget};
 use atoll_proto::types::ring::ShardRing;
 use atoll_proto::types::shard_map::ShardRange;
 use atoll_proto::{Durability, Generation, ShardId};
@@ -73,7 +73,7 @@ async fn split_resumes_its_copy_and_follows_every_change() {
 
     // Neither a later write nor a repeated wait affects the verification.
     job.run(14, MoveOperation::FreezeCopy, None).await;
-    let source = job.run(14, MoveOperation::ChecksumSource { max_pause_ms: MAX_PAUSE_MS }, None).await;
+    let source = job.run(14, MoveOperation::ChecksumSource, None).await;
     job.sql("update s0001_g1.memories set value = null, tags = '{late}' where key = '40'").await;
     job.run(14, MoveOperation::CatchUp, early).await;
     let target = job.run(14, MoveOperation::ChecksumCopy, source["marker"].as_u64()).await;
@@ -184,7 +184,7 @@ impl Job {
             targets: targets.into_iter().map(target).collect(),
             copy_generation: Generation(2),
             target_generation: Generation(3),
-            transport: MoveTransport::RoutedCopy { ring_shards: RING_SHARDS },
+            ring_shards: RING_SHARDS,
             ..move_spec(fixture, "atoll")
         };
         fixture.coordinator.set_desired(desired_state(2, vec![collection(5, "memories")], Vec::new()));

@@ -22,14 +22,16 @@ const MAX_PAUSE_MS: u32 = 60_000;
 async fn stale_command_is_rejected_and_changes_nothing() {
     let fixture = WorkerFixture::new("stale-commands").await;
     let (agent, spec) = start_with_retired_schema(&fixture).await;
-    let expected = [spec.replication_name(), spec.retired_schema(&spec.sources[0])];
-    assert_eq!(move_objects(&fixture).await, expected);
+    let expected = [spec.retired_schema(&spec.sources[0])];
+    assert_eq!(shard_schemas(&fixture).await, expected);
+    assert!(has_marker_table(&fixture, &spec).await);
 
     for operation in [MoveOperation::UndoRetire, MoveOperation::DropRetiredSchema, MoveOperation::DropMarkers] {
         let (code, response) = agent.send_command(&spec, 19, operation).await;
         assert_eq!(code, 409, "{operation:?}: {response}");
     }
-    assert_eq!(move_objects(&fixture).await, expected);
+    assert_eq!(shard_schemas(&fixture).await, expected);
+    assert!(has_marker_table(&fixture, &spec).await);
 
     // The move has finished and the shard belongs to another group. The server no longer stores the
     // move's latest phase version, but must still reject the command.
@@ -39,7 +41,7 @@ async fn stale_command_is_rejected_and_changes_nothing() {
     fixture.wait_until_applied(&agent, 30).await;
     let (code, response) = agent.send_command(&spec, 20, MoveOperation::UndoRetire).await;
     assert_eq!(code, 409, "{response}");
-    assert_eq!(move_objects(&fixture).await, expected);
+    assert_eq!(shard_schemas(&fixture).await, expected);
     agent.stop();
 }
 
@@ -57,7 +59,7 @@ async fn retired_schema_is_restored_without_a_command_if_shard_stays() {
             .coordinator
             .set_desired(DesiredState { moves, ..desired_state(version, vec![collection(5, "memories")], Vec::new()) });
         fixture.wait_until_applied(&agent, version).await;
-        assert_eq!(move_objects(&fixture).await, [spec.replication_name(), schema.clone()], "at {version}");
+        assert_eq!(shard_schemas(&fixture).await, [schema.as_str()], "at {version}");
     }
     agent.stop();
 }
@@ -118,11 +120,14 @@ async fn start_with_retired_schema(fixture: &WorkerFixture) -> (RunningAgent, Mo
     (agent, spec)
 }
 
-/// Returns the names of the publication and of the shard's schema, whether retired or not.
-async fn move_objects(fixture: &WorkerFixture) -> Vec<String> {
-    let statement = "select pubname::text from pg_publication
-                     union all select nspname::text from pg_namespace where nspname like '%s0001\\_g1'
-                     order by 1";
+async fn has_marker_table(fixture: &WorkerFixture, spec: &MoveSpec) -> bool {
+    let statement = "select exists (select from pg_class where relname = $1)";
+    fixture.connect_as_coordinator().await.query_one(statement, &[&spec.marker_table()]).await.unwrap().get(0)
+}
+
+/// Returns the names of the shard's schemas, whether retired or not.
+async fn shard_schemas(fixture: &WorkerFixture) -> Vec<String> {
+    let statement = "select nspname::text from pg_namespace where nspname like '%s0001\\_g1'";
     let rows = fixture.connect_as_coordinator().await.query(statement, &[]).await.unwrap();
     rows.iter().map(|row| row.get(0)).collect()
 }

@@ -87,8 +87,15 @@ async fn move_connections_are_reused_until_the_agent_loses_the_server() {
     };
     let preconnected = move_pids().await;
     assert_eq!(preconnected.len(), 3, "expected the command connection and the connection pair");
-    execute(MoveOperation::ChecksumSource { max_pause_ms: 60_000 }).await;
-    assert_eq!(move_pids().await, preconnected);
+
+    // The checksum's snapshot has its own connection, which the next command closes.
+    execute(MoveOperation::ChecksumSource).await;
+    execute(MoveOperation::WriteMarker).await;
+    poll::until("only the reused connections to remain", WAIT_TIMEOUT, async || {
+        let pids = move_pids().await;
+        if pids == preconnected { Ok(()) } else { Err(format!("{pids:?} instead of {preconnected:?}")) }
+    })
+    .await;
     let in_transaction =
         "select from pg_stat_activity where application_name = 'atoll-move-3' and xact_start is not null";
     assert!(

@@ -1,5 +1,5 @@
-//! Tests an external server whose user owns the database and has `CREATEROLE` but not
-//! `REPLICATION`, as is common with hosting providers.
+//! Tests an external server whose user owns the database but has neither `CREATEROLE` nor
+//! `pg_read_all_stats`.
 //!
 //! The server becomes a worker, and its agent reports that shards can move neither from it nor to
 //! it. A move that is attempted anyway fails and can be cleaned up.
@@ -15,19 +15,11 @@ use std::time::Duration;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn server_without_replication_privilege_is_ready_but_cannot_move_shards() {
+async fn server_without_move_privileges_is_ready_but_cannot_move_shards() {
     let fixture = WorkerFixture::new("few-privileges").await;
     let agent = fixture.start_agent();
     let managed = fixture.wait_until_applied(&agent, 1).await;
-    let full_capabilities = MoveCapabilities {
-        logical_wal: true,
-        has_move_role: true,
-        can_create_slots: true,
-        names_standbys: true,
-        can_create_subscriptions: true,
-        can_monitor_standbys: true,
-        slots_unbounded: false,
-    };
+    let full_capabilities = MoveCapabilities { has_move_role: true, can_monitor_standbys: true };
     assert_eq!(managed.move_capabilities, Some(full_capabilities));
     agent.kill();
     let owner = fixture.owner_options().connect(WAIT_TIMEOUT).await.unwrap();
@@ -35,7 +27,7 @@ async fn server_without_replication_privilege_is_ready_but_cannot_move_shards() 
         "drop owned by atoll_move",
         "drop role atoll_move",
         "do $$ begin
-             execute format('create role plain login createrole password %L',
+             execute format('create role plain login password %L',
                             (select rolpassword from pg_authid where rolname = 'atoll_owner'));
          end $$",
         "create database plain owner plain",
@@ -49,13 +41,7 @@ async fn server_without_replication_privilege_is_ready_but_cannot_move_shards() 
     fixture.coordinator.set_desired(desired_state(2, vec![collection(5, "memories")], Vec::new()));
     let agent = fixture.start_external_as("plain", "plain");
     let status = fixture.wait_until_applied(&agent, 2).await;
-    let limited_capabilities = MoveCapabilities {
-        has_move_role: false,
-        can_create_slots: false,
-        can_create_subscriptions: false,
-        can_monitor_standbys: false,
-        ..full_capabilities
-    };
+    let limited_capabilities = MoveCapabilities { has_move_role: false, can_monitor_standbys: false };
     assert_eq!(status.move_capabilities, Some(limited_capabilities), "{}", fixture.log());
     // This user cannot see the state of the owner's sessions, so they count as `unknown`.
     postgres_metrics::wait_for_metric(&agent, "postgres_connections{state=\"unknown\"}", |connections| {

@@ -56,19 +56,36 @@ async fn external_server_is_neither_started_nor_stopped() {
     let pid = fixture.wait_until_applied(&agent, 1).await.postgres_pid.unwrap();
     agent.kill();
     let owner = fixture.owner_options().connect(Duration::from_secs(30)).await.unwrap();
-    owner.run("revoke the replication privilege", "alter role atoll_move noreplication").await.unwrap();
-    drop(owner);
+    owner.run("change the move role", "alter role atoll_move nologin replication").await.unwrap();
     fixture.coordinator.set_desired(desired_state(2, vec![collection(5, "memories")], Vec::new()));
     let agent = fixture.start_external();
     let status = fixture.wait_until_applied(&agent, 2).await;
     assert_eq!((status.postgres_pid, status.data_dir), (None, None));
-    assert!(status.move_capabilities.unwrap().has_move_role, "an existing role must be granted its missing privileges");
+    assert!(status.move_capabilities.unwrap().has_move_role);
+
+    let statement = "select rolcanlogin and not rolreplication from pg_roles where rolname = 'atoll_move'";
+    let is_corrected: bool = owner.query_one("read the move role", statement, &[]).await.unwrap().get(0);
+    assert!(is_corrected, "an existing role must gain LOGIN and lose REPLICATION");
+
     let registrations = fixture.coordinator.registrations();
     assert_ne!(registrations[0].uid, registrations[registrations.len() - 1].uid);
     agent.stop();
     let server_cwd = std::fs::read_link(format!("/proc/{pid}/cwd"));
     assert_eq!(server_cwd.unwrap(), fixture.data_dir());
     assert_eq!(count_rows(&fixture).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn managed_server_writes_replica_wal_and_bounds_its_retention() {
+    let fixture = WorkerFixture::new("wal-defaults").await;
+    let agent = fixture.start_agent();
+    fixture.wait_until_applied(&agent, 1).await;
+
+    let statement = "select current_setting('wal_level'), current_setting('max_slot_wal_keep_size')";
+    let settings = fixture.connect_as_coordinator().await.query_one(statement, &[]).await.unwrap();
+    assert_eq!(settings.get::<_, &str>(0), "replica");
+    assert_ne!(settings.get::<_, &str>(1), "-1");
+    agent.stop();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -120,13 +120,13 @@ async fn metrics_match_the_reference_and_reflect_server_activity() {
 
     // An inactive replication slot retains WAL.
     let owner = fixture.owner_options().connect(Duration::ZERO).await.unwrap();
-    let slot = "select pg_create_logical_replication_slot('atoll_move_9', 'pgoutput')";
+    let slot = "select pg_create_physical_replication_slot('forgotten', true)";
     owner.query("create a replication slot", slot, &[]).await.unwrap();
     client.batch_execute(&insert.replace("'k'", "'x'")).await.unwrap();
-    wait_for_metric(&agent, "postgres_slots_inactive{purpose=\"move\"}", |slots| slots == 1.0).await;
-    wait_for_metric(&agent, "postgres_slot_retained_bytes{purpose=\"move\"}", |bytes| bytes > 10_000.0).await;
-    assert_eq!(sample_value(&scrape(&agent).await, "postgres_slots{purpose=\"other\"}"), Some(0.0));
-    owner.query("drop the replication slot", "select pg_drop_replication_slot('atoll_move_9')", &[]).await.unwrap();
+    wait_for_metric(&agent, "postgres_slots_inactive{purpose=\"other\"}", |slots| slots == 1.0).await;
+    wait_for_metric(&agent, "postgres_slot_retained_bytes{purpose=\"other\"}", |bytes| bytes > 10_000.0).await;
+    assert_eq!(sample_value(&scrape(&agent).await, "postgres_slots{purpose=\"standby\"}"), Some(0.0));
+    owner.query("drop the replication slot", "select pg_drop_replication_slot('forgotten')", &[]).await.unwrap();
 
     // Counters do not decrease when a table is dropped.
     let scans_before = sample_value(&scrape(&agent).await, heap).unwrap();
@@ -284,7 +284,7 @@ async fn wal_receiver_that_never_replays_reports_no_lag() {
     };
     let mut actual: Vec<(String, [f64; 3])> = rows.iter().map(parse_row).collect();
     actual.sort_by(|a, b| a.0.cmp(&b.0));
-    let expected = [("move", [0.0; 3]), ("other", [0.0, 1.0, 0.0]), ("standby", [1.0, 2.0, 0.0])];
+    let expected = [("other", [0.0, 1.0, 0.0]), ("standby", [1.0, 2.0, 0.0])];
     assert_eq!(actual, expected.map(|(purpose, values)| (purpose.to_owned(), values)));
     for mut receiver in receivers {
         receiver.kill().unwrap();

@@ -15,9 +15,7 @@ use atoll_proto::internal::agent::{
     AgentStatus, COORDINATOR_ROLE, DESIRED_STATE_PATH, DesiredCollection, DesiredShard, DesiredState, PostgresAddress,
     STATUS_PATH,
 };
-use atoll_proto::internal::moves::{
-    MOVE_PATH, MoveCommand, MoveOperation, MoveSource, MoveSpec, MoveTarget, MoveTransport,
-};
+use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveOperation, MoveSource, MoveSpec, MoveTarget};
 use atoll_proto::types::shard_map::ShardRange;
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, Generation, GroupId, MoveId, ShardId, WorkerId,
@@ -355,7 +353,7 @@ pub(crate) fn move_spec(fixture: &WorkerFixture, database: &str) -> MoveSpec {
         copy_generation: Generation(1),
         target_generation: Generation(2),
         collections: vec![collection(5, "memories")],
-        transport: MoveTransport::Subscription { target_system_id: "1".to_owned(), subscription_oid: None },
+        ring_shards: 3,
         empties_ephemeral: false,
         has_switched: false,
     }

@@ -1,7 +1,7 @@
 //! `atoll shard move` and `atoll move`: start, watch, list, show and cancel shard moves.
 //! Resharding jobs are watched, listed and cancelled in the same way.
 //!
-//! A move copies a shard to another group by logical replication. At the cutover, writes pause and
+//! A move copies a shard to another group while requests continue. At the cutover, writes pause and
 //! ownership switches. Moves run in the cluster, so they continue if the command exits.
 
 use crate::commands::poll::{POLL_INTERVAL, get_with_retry};

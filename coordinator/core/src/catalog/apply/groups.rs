@@ -70,10 +70,8 @@ impl Catalog {
             return Some(CommandRejection::GroupHoldsShards { group: name, shards });
         }
 
-        // Even a lost group must stay until a move's other group has cleaned up, because removing a
-        // subscription needs both groups in the catalog. A resharding job's groups clean up alone.
-        let needs_group = |job: &MoveJob| !job.is_reshard() && cleanups_on(job, |group| group != id).next().is_some();
-        let is_abandoned = |job: &MoveJob| lost && job.phase.is_terminal() && !needs_group(job);
+        // The other groups of an ended job clean up without a lost group.
+        let is_abandoned = |job: &MoveJob| lost && job.phase.is_terminal();
         let blocks_removal = |job: &MoveJob| job.is_open() && job.involves_group(id) && !is_abandoned(job);
         if let Some((id, job)) = self.moves.iter().find(|(_, job)| blocks_removal(job)) {
             return Some(CommandRejection::GroupHasMove { group: name, id: *id, shard: job.shard() });

@@ -135,7 +135,13 @@ fn pending_cleanup_on_lost_group_does_not_block_removal() {
     assert_eq!(expect_rejection(catalog.apply(9, remove_lost(THIRD))), has_move, "the move is in progress");
     catalog.apply(9, CatalogCommand::CancelMove { id: MoveId(6) });
     advance(&mut catalog, 10, 6, MovePhase::Cancelled);
-    assert_eq!(expect_rejection(catalog.apply(11, remove_lost(THIRD))), has_move, "the source has not cleaned up");
+
+    let mut removed_early = catalog.clone();
+    assert_eq!(removed_early.apply(11, remove_lost(THIRD)), CommandOutcome::Done);
+    let job = &removed_early.moves[&MoveId(6)];
+    assert_eq!(job.cleanups, [CleanupItem::Markers].into(), "the source has not cleaned up");
+    assert!(removed_early.move_spec(MoveId(6), job.source_group()).is_some(), "the source can still clean up");
+
     let decided_at = catalog.moves[&MoveId(6)].changed_at;
     catalog.apply(11, CatalogCommand::CompleteCleanup { id: MoveId(6), decided_at, cleanup: CleanupItem::Markers });
     assert_eq!(

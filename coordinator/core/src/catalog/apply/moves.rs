@@ -155,8 +155,8 @@ impl Catalog {
         }
     }
 
-    /// Aborts the started moves from or to a group whose primary has changed. Their replication
-    /// slots, subscriptions and asynchronously committed rows were on the old primary.
+    /// Aborts the started moves from or to a group whose primary has changed. A new primary may
+    /// lack writes that the target has copied, or rows that the copy committed asynchronously.
     ///
     /// A move that has already switched continues, because standbys acknowledged all that it still
     /// needs.

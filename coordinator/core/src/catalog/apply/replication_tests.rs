@@ -6,13 +6,12 @@
 
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::catalog::testing::{self, member, worker};
+use crate::catalog::testing::{self, JOB_PHASES, advance_job, member, worker};
 use crate::catalog::{CatalogCommand, CommandOutcome};
 use crate::moves::PhaseResult;
 use crate::routing::{RoutingTable, ShardRoute};
 use atoll_proto::api::admin::GroupState;
 use atoll_proto::api::moves::MovePhase;
-use atoll_proto::internal::moves::MoveTransport;
 use atoll_proto::internal::replication::{Incarnation, RestoreNonce};
 use atoll_proto::{Generation, MoveId};
 use std::sync::Arc;
@@ -276,8 +275,6 @@ fn move_spec_uses_current_primaries() {
     let CommandOutcome::MoveStarted { id } = started else { panic!("not started: {started:?}") };
     let spec = catalog.move_spec(id, to).unwrap();
     assert_eq!(spec.source_addresses[&GROUP], catalog.workers[&WorkerId(3)].postgres);
-    let target_system_id = "system of w6".to_owned();
-    assert_eq!(spec.transport, MoveTransport::Subscription { target_system_id, subscription_oid: None });
 }
 
 /// Returns a catalog at version 11 in which the first shard is being copied to a second group.
@@ -328,12 +325,8 @@ fn primary_change_aborts_move_before_switch() {
 #[test]
 fn switched_move_survives_primary_change() {
     let (mut catalog, id) = copying();
-    let rest =
-        [MovePhase::Indexing, MovePhase::CatchingUp, MovePhase::Verifying, MovePhase::Fencing, MovePhase::Switching];
-    for (index, to) in (12..).zip(rest) {
-        assert_eq!(advance(&mut catalog, index, id, to), CommandOutcome::Done);
-    }
-    replace_primary(&mut catalog, 17);
+    advance_job(&mut catalog, id, &JOB_PHASES[2..8]);
+    replace_primary(&mut catalog, 18);
     assert_eq!(catalog.moves[&id].phase, MovePhase::Switching);
 }
 

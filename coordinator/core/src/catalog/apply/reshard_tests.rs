@@ -4,7 +4,7 @@
 use super::*;
 use crate::catalog::CatalogCommand;
 use crate::catalog::testing::{
-    self, RESHARD_PHASES, advance_job, apply_next, clean_up_job, request_reshard, reshard, start_reshard,
+    self, JOB_PHASES, advance_job, apply_next, clean_up_job, request_reshard, reshard, start_reshard,
 };
 use crate::moves::{CleanupItem, MoveSide};
 use atoll_proto::api::admin::GroupState;
@@ -141,7 +141,7 @@ fn invalid_request_is_rejected_and_changes_nothing() {
 
     let id = start_reshard(&mut catalog, isolate(None));
     assert_eq!(rejection(&catalog, split(home.0, None)), MoveInProgress { id, shard: home });
-    advance_job(&mut catalog, id, &RESHARD_PHASES);
+    advance_job(&mut catalog, id, &JOB_PHASES);
     assert_eq!(rejection(&catalog, spread(2)), MoveCleanupPending { id, shard: ShardId(4) });
     clean_up_job(&mut catalog, id);
     assert_eq!(rejection(&catalog, isolate(None)), AlreadyDedicated { namespace: large(), shards: vec![ShardId(4)] });
@@ -166,11 +166,11 @@ fn repeated_token_returns_the_same_job() {
 
 #[test]
 fn job_can_be_cancelled_in_every_phase_before_the_switch() {
-    for phases in 0..=RESHARD_PHASES.len() {
+    for phases in 0..=JOB_PHASES.len() {
         let mut catalog = catalog();
         let before = catalog.placements.clone();
         let id = start_reshard(&mut catalog, spread(3));
-        advance_job(&mut catalog, id, &RESHARD_PHASES[..phases]);
+        advance_job(&mut catalog, id, &JOB_PHASES[..phases]);
         let phase = catalog.moves[&id].phase;
         if phase.has_switched() {
             let too_late = CommandOutcome::Rejected(CommandRejection::TooLateToCancel { id, phase });
@@ -189,7 +189,7 @@ fn job_can_be_cancelled_in_every_phase_before_the_switch() {
 fn resharding_makes_earlier_plans_stale() {
     let mut catalog = catalog();
     let id = start_reshard(&mut catalog, split(0, None));
-    advance_job(&mut catalog, id, &RESHARD_PHASES[..7]);
+    advance_job(&mut catalog, id, &JOB_PHASES[..7]);
     let planned_at = catalog.version;
     advance_job(&mut catalog, id, &[MovePhase::Switching]);
     let apply = CatalogCommand::ApplyPlan { plan_id: "p".to_owned(), planned_at, parallel: 1, moves: Vec::new() };
@@ -219,7 +219,7 @@ fn switched_job_can_lose_a_source_but_not_a_target() {
     let mut kept_target = catalog.clone();
     drain(&mut catalog, THIRD);
     let id = start_reshard(&mut catalog, spread(2));
-    advance_job(&mut catalog, id, &RESHARD_PHASES);
+    advance_job(&mut catalog, id, &JOB_PHASES);
     assert_eq!(apply_next(&mut catalog, CatalogCommand::RemoveGroup { id: THIRD, lost: true }), CommandOutcome::Done);
     assert_eq!(catalog.moves[&id].cleanups, BTreeSet::from([CleanupItem::Progress]));
     let spec = catalog.move_spec(id, FIRST).unwrap();
@@ -227,7 +227,7 @@ fn switched_job_can_lose_a_source_but_not_a_target() {
 
     // The retired schemas may have the only copy of a lost target's rows.
     let id = start_reshard(&mut kept_target, spread(3));
-    advance_job(&mut kept_target, id, &RESHARD_PHASES);
+    advance_job(&mut kept_target, id, &JOB_PHASES);
     drain(&mut kept_target, THIRD);
     assert!(matches!(kept_target.check_group_removal(THIRD, true), Some(CommandRejection::GroupHoldsShards { .. })));
 }
@@ -289,7 +289,7 @@ proptest! {
             let oldest = catalog.moves.iter().find(|(_, job)| job.is_open()).map(|(id, _)| *id);
             match oldest.zip(completes) {
                 Some((id, true)) => {
-                    advance_job(&mut catalog, id, &RESHARD_PHASES);
+                    advance_job(&mut catalog, id, &JOB_PHASES);
                     clean_up_job(&mut catalog, id);
                 }
                 Some((id, false)) => cancel(&mut catalog, id),

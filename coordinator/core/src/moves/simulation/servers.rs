@@ -20,7 +20,7 @@ pub(super) type SchemaName = (ShardId, Generation);
 pub(super) type CommandResult = Result<MoveResponse, String>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LogicalChange {
+enum Change {
     /// A row's new value, or `None` for a delete.
     Write(u8, Option<u64>),
     Marker(u64),
@@ -40,10 +40,10 @@ pub(super) struct Host {
     retired: BTreeMap<SchemaName, Rows>,
     /// The fencing token: the highest phase version of any command so far.
     newest_version: u64,
-    /// The job's sources on this server. Empty without a publication.
-    pub(super) published: Vec<SchemaName>,
-    /// The changes of the published schemas.
-    pub(super) wal: Vec<LogicalChange>,
+    /// The job's sources on this server. Empty without a marker table.
+    tracked: Vec<SchemaName>,
+    /// The changes of the tracked schemas.
+    changes: Vec<Change>,
     last_marker: u64,
     /// The write lock, if it is held: the phase version of its command, and the marker written
     /// under it.
@@ -97,13 +97,6 @@ impl Servers {
         self.target(group).crash();
     }
 
-    /// Advances each subscription by one change.
-    pub(super) fn replicate(&mut self) {
-        for target in self.targets.values_mut() {
-            target.replicate(&self.hosts);
-        }
-    }
-
     /// Returns the table that a route names, or `None` if it is missing or its server is down.
     pub(super) fn table(&self, route: &ShardRoute) -> Option<&Rows> {
         let host = &self.hosts[&route.group];
@@ -113,7 +106,7 @@ impl Servers {
 
     pub(super) fn is_writable(&self, route: &ShardRoute, bug: Option<MoveBug>) -> bool {
         let host = &self.hosts[&route.group];
-        let is_locked = host.fence.is_some() && host.published.contains(&(route.shard, route.generation));
+        let is_locked = host.fence.is_some() && host.tracked.contains(&(route.shard, route.generation));
         self.table(route).is_some() && (!is_locked || bug == Some(MoveBug::FenceAdmitsWrites))
     }
 
@@ -124,8 +117,8 @@ impl Servers {
 
         if let Some(rows) = host.shards.get_mut(&name) {
             set_row(rows, row, value);
-            if host.published.contains(&name) {
-                host.wal.push(LogicalChange::Write(row, value));
+            if host.tracked.contains(&name) {
+                host.changes.push(Change::Write(row, value));
             }
         } else {
             self.target(route.group).write(route.shard, row, value);
@@ -161,8 +154,8 @@ impl Servers {
     /// Checks that an ended job has left exactly the catalog's shards, and resets the job's state.
     pub(super) fn finish_job(&mut self, catalog: &Catalog) -> Result<(), String> {
         for (group, host) in &mut self.hosts {
-            if !host.published.is_empty() || !host.retired.is_empty() || host.fence.is_some() {
-                return Err(format!("group {group} still has a publication, a retired schema or a lock"));
+            if !host.tracked.is_empty() || !host.retired.is_empty() || host.fence.is_some() {
+                return Err(format!("group {group} still has a marker table, a retired schema or a lock"));
             }
 
             let mut shards = std::mem::take(&mut host.shards);
@@ -182,14 +175,14 @@ impl Servers {
 }
 
 impl Host {
-    /// Returns the current rows of all published schemas.
+    /// Returns the current rows of all tracked schemas.
     pub(super) fn source_rows(&self) -> Result<Rows, String> {
-        if self.is_down || self.published.is_empty() {
+        if self.is_down || self.tracked.is_empty() {
             return Err("the source is unavailable".to_owned());
         }
 
         let mut rows = Rows::new();
-        for name in &self.published {
+        for name in &self.tracked {
             rows.extend(self.shards.get(name).ok_or("the source's schema is missing")?);
         }
         Ok(rows)
@@ -197,14 +190,14 @@ impl Host {
 
     /// Returns the rows that were written or deleted between 2 markers.
     pub(super) fn changed_rows(&self, after: u64, until: u64) -> Vec<u8> {
-        let changes = self.wal.iter().skip_while(|change| **change != LogicalChange::Marker(after));
-        let changes = changes.take_while(|change| **change != LogicalChange::Marker(until));
-        changes.filter_map(|change| if let LogicalChange::Write(row, _) = change { Some(*row) } else { None }).collect()
+        let changes = self.changes.iter().skip_while(|change| **change != Change::Marker(after));
+        let changes = changes.take_while(|change| **change != Change::Marker(until));
+        changes.filter_map(|change| if let Change::Write(row, _) = change { Some(*row) } else { None }).collect()
     }
 
     fn write_marker(&mut self) -> u64 {
         self.last_marker += 1;
-        self.wal.push(LogicalChange::Marker(self.last_marker));
+        self.changes.push(Change::Marker(self.last_marker));
         self.last_marker
     }
 
@@ -214,11 +207,11 @@ impl Host {
 
         match command.operation {
             MoveOperation::PrepareSource => {
-                self.published = command.spec.local_sources().map(|source| (source.shard, source.generation)).collect();
+                self.tracked = command.spec.local_sources().map(|source| (source.shard, source.generation)).collect();
                 self.write_marker();
             }
             MoveOperation::WriteMarker => response.marker = Some(self.write_marker()),
-            MoveOperation::ChecksumSource { .. } => {
+            MoveOperation::ChecksumSource => {
                 let rows = self.source_rows()?;
                 let marker = self.write_marker();
                 response.marker = Some(marker);
@@ -233,7 +226,7 @@ impl Host {
             }
             MoveOperation::RetireSchema => self.retire(command, bug)?,
             MoveOperation::DropMarkers => {
-                self.published.clear();
+                self.tracked.clear();
                 self.fence = None;
             }
             MoveOperation::DropRetiredSchema => self.retired.clear(),
@@ -258,7 +251,7 @@ impl Host {
         }
 
         self.fence = None;
-        for name in &self.published {
+        for name in &self.tracked {
             let is_kept = command.spec.local_targets().any(|target| target.shard == name.0);
             if is_kept && bug == Some(MoveBug::KeptSourceNotRetired) {
                 continue;

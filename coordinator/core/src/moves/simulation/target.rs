@@ -1,17 +1,16 @@
-//! A model of a server's copies, which a subscription or a routed copy fills, and of the effect of a
-//! target's commands on them.
+//! A model of a server's copies, and of the effect of a target's commands on them.
 
 use super::bugs::MoveBug;
 use super::scenario::{INITIAL_SHARDS, ROW_COUNT, row_name};
-use super::servers::{CommandResult, Host, LogicalChange, Rows, SchemaName, checksum, set_row};
-use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, MoveSpec, MoveTransport, TableChecksum};
+use super::servers::{CommandResult, Host, Rows, SchemaName, checksum, set_row};
+use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveResponse, MoveSpec};
 use atoll_proto::types::ring::ShardRing;
 use atoll_proto::types::shard_map::ShardMap;
 use atoll_proto::{Generation, GroupId, ShardId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-/// The number of rows that a routed copy reads per `CopyRows`.
+/// The number of rows that the target reads per `CopyRows`.
 const BATCH_ROWS: u8 = 8;
 /// The marker that `PrepareSource` writes first.
 const FIRST_MARKER: u64 = 1;
@@ -27,10 +26,7 @@ pub(super) struct TargetModel {
     memory: CopyState,
     /// The state that survives a crash.
     disk: CopyState,
-    pause_requested: bool,
-    /// The last marker that a subscription applied before its pause, and the checksum at that point.
-    paused_at: Option<(u64, TableChecksum)>,
-    /// True once a routed copy has returned its checksum.
+    /// True once the target has returned its checksum.
     is_checksummed: bool,
 }
 
@@ -39,23 +35,17 @@ struct CopyState {
     copies: BTreeMap<ShardId, Rows>,
     /// The generation that the take-over gave to the copies. No route names them without one.
     generation: Option<Generation>,
-    /// True while the subscription or the routed copy's progress table exists.
-    is_subscribed: bool,
+    /// True while the progress table exists.
+    has_progress: bool,
     /// The last marker that arrived from each source group.
     arrived: BTreeMap<GroupId, u64>,
-    /// A subscription's source. `None` for a routed copy.
-    publisher: Option<GroupId>,
-    /// The number of WAL records that a subscription has applied. `None` before its initial copy.
-    applied: Option<usize>,
-    /// The position of a routed copy's initial copy.
+    /// The position of the initial copy.
     next_row: u8,
 }
 
 impl TargetModel {
     pub(super) fn crash(&mut self) {
         self.memory = self.disk.clone();
-        self.pause_requested = false;
-        self.paused_at = None;
     }
 
     pub(super) fn flush(&mut self) {
@@ -86,53 +76,16 @@ impl TargetModel {
 
     /// Returns the copies of an ended job, which have become shards. Fails if anything else remains.
     pub(super) fn into_shards(self) -> Result<Vec<(SchemaName, Rows)>, String> {
-        let CopyState { copies, generation, is_subscribed, .. } = self.memory;
-        if is_subscribed || (generation.is_none() && !copies.is_empty()) {
-            return Err("an orphaned subscription or copy remains".to_owned());
+        let CopyState { copies, generation, has_progress, .. } = self.memory;
+        if has_progress || (generation.is_none() && !copies.is_empty()) {
+            return Err("an orphaned progress table or copy remains".to_owned());
         }
 
         Ok(copies.into_iter().map(|(shard, rows)| ((shard, generation.unwrap()), rows)).collect())
     }
 
-    /// Advances the subscription: performs the initial copy, or applies one change.
-    pub(super) fn replicate(&mut self, hosts: &Hosts) {
-        let CopyState { copies, generation, is_subscribed, arrived, publisher, applied, .. } = &mut self.memory;
-        if !*is_subscribed {
-            return;
-        }
-        let (Some(group), Some(rows)) = (*publisher, copies.values_mut().next()) else { return };
-
-        let source = &hosts[&group];
-        if source.is_down || source.published.is_empty() {
-            return;
-        }
-
-        let Some(position) = *applied else {
-            if let Ok(source_rows) = source.source_rows() {
-                *rows = source_rows;
-                *applied = Some(source.wal.len());
-            }
-            return;
-        };
-
-        match source.wal.get(position).copied() {
-            Some(LogicalChange::Marker(marker)) => {
-                let previous = arrived.insert(group, marker).unwrap_or(0);
-                if std::mem::take(&mut self.pause_requested) {
-                    self.paused_at = Some((previous, checksum(rows.iter())));
-                }
-            }
-            Some(LogicalChange::Write(row, value)) if generation.is_none() => set_row(rows, row, value),
-            // Logical replication maps tables by name, so it stalls while the copy has its new name.
-            Some(LogicalChange::Write(..)) | None => return,
-        }
-
-        *applied = Some(position + 1);
-    }
-
     pub(super) fn execute(&mut self, command: &MoveCommand, hosts: &Hosts, bug: Option<MoveBug>) -> CommandResult {
         let spec = &command.spec;
-        let is_routed = matches!(spec.transport, MoveTransport::RoutedCopy { .. });
         let mut done = true;
 
         match command.operation {
@@ -140,28 +93,21 @@ impl TargetModel {
                 for target in spec.local_targets() {
                     self.memory.copies.entry(target.shard).or_default();
                 }
-                self.memory.is_subscribed = true;
-                self.memory.publisher = (!is_routed).then_some(spec.sources[0].group);
+                self.memory.has_progress = true;
             }
-            MoveOperation::CopyRows if is_routed => done = self.copy_batch(spec, hosts)?,
-            MoveOperation::CopyRows => done = self.memory.applied.is_some(),
+            MoveOperation::CopyRows => done = self.copy_batch(spec, hosts)?,
             MoveOperation::BuildIndexes => {}
             MoveOperation::CatchUp => {
                 for (group, marker) in &command.markers {
-                    if is_routed && self.arrived(*group) < *marker {
+                    if self.arrived(*group) < *marker {
                         let host = &hosts[group];
                         self.catch_up(spec, (*group, *marker), host, &host.source_rows()?, bug);
                     }
                 }
                 return Ok(MoveResponse { done: self.has_arrived(command), ..MoveResponse::default() });
             }
-            MoveOperation::FreezeCopy => {
-                self.pause_requested = !is_routed;
-                self.paused_at = None;
-                return Ok(MoveResponse::done());
-            }
-            MoveOperation::ChecksumCopy if is_routed => return self.checksum_in_snapshots(command, hosts, bug),
-            MoveOperation::ChecksumCopy => return self.checksum_at_pause(command),
+            MoveOperation::FreezeCopy => return Ok(MoveResponse::done()),
+            MoveOperation::ChecksumCopy => return self.checksum_in_snapshots(command, hosts, bug),
             MoveOperation::TakeOver { .. } if !self.has_arrived(command) => return Ok(MoveResponse::pending(None)),
             MoveOperation::TakeOver { .. } => {
                 self.memory.generation = Some(spec.target_generation);
@@ -171,7 +117,7 @@ impl TargetModel {
                     return Ok(MoveResponse::done());
                 }
             }
-            MoveOperation::DropProgress => self.memory.is_subscribed = false,
+            MoveOperation::DropProgress => self.memory.has_progress = false,
             MoveOperation::DropCopy => self.memory.copies.clear(),
             other => panic!("not a target operation: {other:?}"),
         }
@@ -254,17 +200,5 @@ impl TargetModel {
         self.is_checksummed = true;
         let checksums = Some(vec![checksum(self.memory.copies.values().flatten())]);
         Ok(MoveResponse { checksums, ..MoveResponse::done() })
-    }
-
-    fn checksum_at_pause(&self, command: &MoveCommand) -> CommandResult {
-        match &self.paused_at {
-            Some((previous, table)) if command.markers.values().all(|marker| *marker == previous + 1) => {
-                Ok(MoveResponse { checksums: Some(vec![table.clone()]), ..MoveResponse::done() })
-            }
-            Some(_) => Err("paused at the wrong marker".to_owned()),
-            // The pause was requested again after the marker had passed, so no other marker follows.
-            None if self.has_arrived(command) => Err("timed out waiting for the marker".to_owned()),
-            None => Ok(MoveResponse::pending(None)),
-        }
     }
 }

@@ -10,7 +10,7 @@ use super::scenario::{INITIAL_SHARDS, ROW_COUNT, Scenario, WORKERS};
 use super::servers::{CommandResult, Servers};
 use crate::catalog::testing::{init, worker};
 use crate::catalog::{Catalog, CatalogCommand, CommandEnvelope, CommandOutcome};
-use crate::moves::{CleanupItem, MoveJob, MoveSide, MoveStep, PhaseProgress, SideResponse, next_step};
+use crate::moves::{CleanupItem, MoveJob, MoveSide, MoveStep, PhaseProgress, PhaseResult, SideResponse, next_step};
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::agent::WorkerRegistration;
 use atoll_proto::internal::catalog_history::TimelineId;
@@ -254,9 +254,7 @@ impl MoveWorld {
 
         match self.random_below(100) {
             0..25 => self.step_leader(),
-            25..53 => self.deliver(),
-            // Replication must outpace the writers, or the copy would never catch up.
-            53..65 => (0..=self.random_below(8)).for_each(|_| self.servers.replicate()),
+            25..65 => self.deliver(),
             65..82 => self.write()?,
             82..86 => {
                 let table = self.random_index(self.clients.tables.len());
@@ -413,8 +411,12 @@ impl MoveWorld {
 
                 let ignores_mismatch =
                     bug == Some(MoveBug::MismatchIgnored) && phase_result.error.as_deref().is_some_and(is_mismatch);
-                let to = if ignores_mismatch { MovePhase::Fencing } else { to };
-                CatalogCommand::AdvanceMove { id, decided_at, to, phase_result }
+                if ignores_mismatch {
+                    let verified = PhaseResult { rows: Some(0), ..PhaseResult::default() };
+                    CatalogCommand::AdvanceMove { id, decided_at, to: MovePhase::CatchingUp, phase_result: verified }
+                } else {
+                    CatalogCommand::AdvanceMove { id, decided_at, to, phase_result }
+                }
             }
             MoveStep::MarkCleaned(cleanup) => CatalogCommand::CompleteCleanup { id, decided_at, cleanup },
         };

@@ -117,8 +117,8 @@ fn check_workers(app: &AppState, command: &CatalogCommand) -> ApiResult<()> {
         let capabilities = app.status_cache.status(source.primary).and_then(|status| status.move_capabilities);
         if capabilities.is_some_and(|capabilities| !capabilities.has_move_role) {
             let detail = format!(
-                "the job reads from worker {} as role {MOVE_ROLE}, which is missing or lacks REPLICATION; create \
-                 role {MOVE_ROLE} with REPLICATION",
+                "the job reads from worker {} as role {MOVE_ROLE}, which is missing; grant CREATEROLE to the \
+                 agent's user and restart the agent, or create the role",
                 catalog.primary(source).name
             );
             return Err(Problem::invalid("", detail).into());

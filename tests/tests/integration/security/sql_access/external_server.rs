@@ -4,7 +4,7 @@ use super::{ACCESS_RETRY_LOG, Login, NO_TIMEOUTS, expect_termination, load, wait
 use atoll_proto::api::sql::SQL_LOGINS_PATH;
 use cluster_tests::cluster::external_postgres::ExternalPostgres;
 use cluster_tests::cluster::reshard::ReshardRequest;
-use cluster_tests::cluster::sql::{self, SqlSession};
+use cluster_tests::cluster::sql::SqlSession;
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::signal;
 use cluster_tests::{Cluster, ClusterOptions};
@@ -17,7 +17,7 @@ async fn login_reaches_an_external_server_and_is_watched_there() {
     let client = cluster.client();
     load(&client, &["a:1", "b:1"]).await;
     let ada = Login::grant(&client, "ada").await;
-    let server = create_server(&cluster).await;
+    let server = ExternalPostgres::create_with_limited_user(&cluster, "external", cluster.first_port() + 201).await;
     let config = server.write_agent_config(&cluster, "atoll", &[server.port()]);
     cluster.start_with_config("w2", &config);
 
@@ -45,24 +45,4 @@ async fn login_reaches_an_external_server_and_is_watched_there() {
     cluster.wait_for_clean_exit("w2").await;
     server.kill().await;
     cluster.finish(&[ACCESS_RETRY_LOG, "the agent is not responding"]).await;
-}
-
-async fn create_server(cluster: &Cluster) -> ExternalPostgres {
-    let server = ExternalPostgres::create(cluster, "external", cluster.first_port() + 201).await;
-    let password = std::fs::read_to_string(server.password_file()).unwrap();
-    let create_role = format!("create role atoll login createrole replication password $${password}$$");
-    for statement in [
-        create_role.as_str(),
-        "grant pg_create_subscription, pg_read_all_stats to atoll",
-        "drop database atoll",
-        "create database atoll owner atoll encoding 'UTF8' template template0",
-        "alter system set wal_level = logical",
-        "alter system set max_slot_wal_keep_size = '4GB'",
-    ] {
-        sql::rows(&server.dsn("postgres"), statement).await;
-    }
-    sql::rows(&server.dsn("atoll"), "create extension vector").await;
-    server.kill().await;
-    server.start();
-    server
 }

@@ -185,7 +185,7 @@ impl BatchCopier<'_> {
     ) -> Result<BTreeMap<ShardId, KeyArrays<'k>>, PgError> {
         let mut routed: BTreeMap<ShardId, KeyArrays<'k>> = BTreeMap::new();
         for RowKey { namespace, key } in keys {
-            match self.targets.shard_of(namespace, key) {
+            match self.target_of(namespace, key) {
                 Some(shard) => {
                     let arrays = routed.entry(shard).or_default();
                     arrays.namespaces.push(namespace.as_str());
@@ -203,6 +203,15 @@ impl BatchCopier<'_> {
             }
         }
         Ok(routed)
+    }
+
+    /// Returns the target that holds a row. A shard that moves as a whole keeps all of its rows, even
+    /// those that manual SQL has put outside its range.
+    fn target_of(&self, namespace: &str, key: &str) -> Option<ShardId> {
+        match (self.spec.sources.as_slice(), self.spec.targets.as_slice()) {
+            ([_], [only_target]) => Some(only_target.shard),
+            _ => self.targets.shard_of(namespace, key),
+        }
     }
 
     /// Adds idempotency records to each of this group's copies. Returns their approximate size.

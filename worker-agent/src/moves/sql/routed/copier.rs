@@ -9,7 +9,7 @@ use crate::postgres::session::PgSession;
 use crate::state::worker::WorkerContext;
 use atoll_common::failpoint;
 use atoll_proto::GroupId;
-use atoll_proto::internal::moves::{MoveCommand, MoveSpec, MoveTransport};
+use atoll_proto::internal::moves::{MoveCommand, MoveSpec};
 use atoll_proto::types::ring::ShardRing;
 use atoll_proto::types::shard_map::ShardMap;
 use std::collections::BTreeSet;
@@ -41,7 +41,7 @@ impl RoutedCopier {
         writer: &PgSession,
         spec: &MoveSpec,
     ) -> Result<(), PgError> {
-        copies::create(writer, spec, 0).await?;
+        copies::create(writer, spec).await?;
 
         for group in source_groups(spec) {
             let reader = self.readers.take(worker, spec, group).await?;
@@ -109,7 +109,7 @@ impl RoutedCopier {
             return Err(failed(format!("table {name} is no longer part of the job: start the job again")));
         };
 
-        let targets = self.targets(spec)?;
+        let targets = self.targets(spec);
         let reader = self.readers.take(worker, spec, group).await?;
         let copier = BatchCopier { spec, targets: &targets, reader: &reader, writer };
         let batch = copier.copy_after(&table, &position.last_key).await?;
@@ -162,7 +162,7 @@ impl RoutedCopier {
         group: GroupId,
         number: u64,
     ) -> Result<bool, PgError> {
-        let targets = self.targets(spec)?;
+        let targets = self.targets(spec);
         let reader = self.readers.take(worker, spec, group).await?;
         let mut position = progress::begin(writer, spec, group).await?;
         if !position.pending_tables.is_empty() {
@@ -199,16 +199,12 @@ impl RoutedCopier {
 
     /// Returns the map of all targets. Those on other groups matter too: a dedicated shard there
     /// takes its namespace out of a shared shard here.
-    fn targets(&mut self, spec: &MoveSpec) -> Result<Arc<ShardMap>, PgError> {
-        let MoveTransport::RoutedCopy { ring_shards } = spec.transport else {
-            return Err(blocked(format!("move {} is not a resharding job", spec.id)));
-        };
-
+    fn targets(&mut self, spec: &MoveSpec) -> Arc<ShardMap> {
         let targets = self.targets.get_or_insert_with(|| {
             let ranges = spec.targets.iter().map(|target| (target.shard, target.range.clone()));
-            Arc::new(ShardMap::new(Arc::new(ShardRing::new(ring_shards)), ranges))
+            Arc::new(ShardMap::new(Arc::new(ShardRing::new(spec.ring_shards)), ranges))
         });
-        Ok(Arc::clone(targets))
+        Arc::clone(targets)
     }
 }
 

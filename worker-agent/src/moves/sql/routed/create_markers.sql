@@ -4,5 +4,6 @@ create table if not exists {markers} (
     snapshot text not null,
     exported_as text,
     timeline text not null,
+    lsn pg_lsn not null default pg_current_wal_lsn(),
     written_at timestamptz not null default clock_timestamp()
 );

@@ -4,15 +4,15 @@
 //! transaction that the snapshot sees, and its own ID is above all of theirs. A snapshot therefore
 //! keeps its meaning after a crash.
 
-use super::{blocked, failed, sentinel};
+use super::{blocked, failed, readers, sentinel};
 use crate::moves::sql::grants;
 use crate::moves::sql::sessions::BEGIN_SNAPSHOT;
-use crate::moves::sql::spec::{is_routed, source_tables};
+use crate::moves::sql::spec::source_tables;
 use crate::postgres::bigint::{from_bigint, to_bigint};
 use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
-use crate::schema::sql::move_records::RESHARDING_LOCK_KEYS;
+use crate::schema::sql::move_records::MOVE_SOURCE_LOCK_KEYS;
 use atoll_proto::internal::moves::MoveSpec;
 use postgres_protocol::escape::escape_literal;
 
@@ -55,7 +55,7 @@ pub async fn start(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> 
     check_change_tracking(session, spec).await?;
     sentinel::create(session, spec).await?;
 
-    let mut statements = format!("select pg_advisory_xact_lock({RESHARDING_LOCK_KEYS});\n");
+    let mut statements = format!("select pg_advisory_xact_lock({MOVE_SOURCE_LOCK_KEYS});\n");
     statements.push_str(&include_str!("create_markers.sql").replace("{markers}", &marker_table(spec)));
     statements.push_str(&grants::grant_statements(spec));
     session.run("let the targets read the sources", &statements).await?;
@@ -75,7 +75,7 @@ pub async fn check_change_tracking(session: &PgSession, spec: &MoveSpec) -> Resu
     }
 
     Err(blocked(format!(
-        "resharding would miss changes to {}: the column `written`, or the trigger `atoll_written` or \
+        "the copy would miss changes to {}: the column `written`, or the trigger `atoll_written` or \
          `atoll_deleted`, is missing or disabled. Run `atoll doctor` and resolve the schema drift",
         untracked.join(", ")
     )))
@@ -89,8 +89,6 @@ pub async fn check_change_tracking(session: &PgSession, spec: &MoveSpec) -> Resu
 /// Fails after a failover. The new primary may lack writes that a target has already copied. Also
 /// fails after a crash that emptied an ephemeral collection.
 pub async fn write(session: &PgSession, spec: &MoveSpec, exported: Option<&ExportedSnapshot>) -> Result<u64, PgError> {
-    debug_assert!(is_routed(spec), "only the markers of a routed copy store snapshots");
-
     sentinel::check(session, spec).await?;
 
     let statement = include_str!("write_marker.sql").replace("{markers}", &marker_table(spec));
@@ -137,6 +135,15 @@ pub(super) async fn begin_snapshot(reader: &PgSession, row: &MarkerRow) -> Resul
         return Err(blocked("a source restarted during verification, which will be repeated".to_owned()));
     }
     Ok(())
+}
+
+/// Undoes [`start`]: disconnects the targets, drops the marker table and revokes the privileges.
+pub async fn drop_all(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
+    readers::terminate(session, spec).await?;
+    sentinel::drop_table(session, spec).await?;
+
+    let statements = format!("drop table if exists {};\n{}", marker_table(spec), grants::revoke_statement(spec));
+    session.run("drop the marker table and revoke privileges", &statements).await
 }
 
 fn marker_table(spec: &MoveSpec) -> String {

@@ -1,5 +1,5 @@
-//! The *routed copy* of a resharding job: each target's agent reads the sources, and copies the rows
-//! that match its shards' ranges. See `docs/explanation/resharding.md`.
+//! The *routed copy*, which carries the rows of every move: each target's agent reads the sources, and
+//! copies the rows that match its shards' ranges. See `docs/explanation/moves.md`.
 //!
 //! A *marker* is a numbered row on a source that stores a snapshot. For each source group, a target
 //! records the last marker that has *arrived*, and maintains this invariant:
