@@ -309,13 +309,13 @@ tests:
   - name: a group that is too large for its capacity alerts
     interval: 15s
     input_series:
-      - {series: 'atoll_group_weighted_bytes{instance="c1",group="g1"}', values: "10e9x100"}
-      - {series: 'atoll_group_weighted_bytes{instance="c1",group="g2"}', values: "20e9x100"}
-      - {series: 'atoll_group_weighted_bytes{instance="c1",group="g3"}', values: "20e9x100"}
-      - {series: 'atoll_group_weighted_bytes{instance="c1",group="g4"}', values: "90e9x100"}
-      - {series: 'atoll_group_weighted_bytes{instance="c2",group="g1"}', values: "10e9x100"}
-      - {series: 'atoll_group_weighted_bytes{instance="c2",group="g2"}', values: "20e9x100"}
-      - {series: 'atoll_group_weighted_bytes{instance="c2",group="g3"}', values: "20e9x100"}
+      - {series: 'atoll_group_size_bytes{instance="c1",group="g1"}', values: "10e9x100"}
+      - {series: 'atoll_group_size_bytes{instance="c1",group="g2"}', values: "20e9x100"}
+      - {series: 'atoll_group_size_bytes{instance="c1",group="g3"}', values: "20e9x100"}
+      - {series: 'atoll_group_size_bytes{instance="c1",group="g4"}', values: "90e9x100"}
+      - {series: 'atoll_group_size_bytes{instance="c2",group="g1"}', values: "10e9x100"}
+      - {series: 'atoll_group_size_bytes{instance="c2",group="g2"}', values: "20e9x100"}
+      - {series: 'atoll_group_size_bytes{instance="c2",group="g3"}', values: "20e9x100"}
       - {series: 'atoll_group_capacity{instance="c1",group="g1"}', values: "100x100"}
       - {series: 'atoll_group_capacity{instance="c1",group="g2"}', values: "200x100"}
       - {series: 'atoll_group_capacity{instance="c1",group="g3"}', values: "100x100"}
@@ -341,8 +341,8 @@ tests:
   - name: imbalance does not alert during a move
     interval: 15s
     input_series:
-      - {series: 'atoll_group_weighted_bytes{group="g1"}', values: "10e9x100"}
-      - {series: 'atoll_group_weighted_bytes{group="g2"}', values: "0x100"}
+      - {series: 'atoll_group_size_bytes{group="g1"}', values: "10e9x100"}
+      - {series: 'atoll_group_size_bytes{group="g2"}', values: "0x100"}
       - {series: 'atoll_group_capacity{group="g1"}', values: "100x100"}
       - {series: 'atoll_group_capacity{group="g2"}', values: "100x100"}
       - {series: 'atoll_moves_active', values: "0x20 1x80"}
@@ -352,8 +352,8 @@ tests:
   - name: a group of unknown size does not count as empty
     interval: 15s
     input_series:
-      - {series: 'atoll_group_weighted_bytes{group="g1"}', values: "10e9x100"}
-      - {series: 'atoll_group_weighted_bytes{group="g2"}', values: "10e9x100"}
+      - {series: 'atoll_group_size_bytes{group="g1"}', values: "10e9x100"}
+      - {series: 'atoll_group_size_bytes{group="g2"}', values: "10e9x100"}
       - {series: 'atoll_group_capacity{group="g1"}', values: "100x100"}
       - {series: 'atoll_group_capacity{group="g2"}', values: "100x100"}
       - {series: 'atoll_group_capacity{group="g3"}', values: "100x100"}
@@ -364,8 +364,8 @@ tests:
   - name: a small deviation or a small cluster does not alert
     interval: 15s
     input_series:
-      - {series: 'atoll_group_weighted_bytes{group="g1"}', values: "12e9x70 6e8x70"}
-      - {series: 'atoll_group_weighted_bytes{group="g2"}', values: "8e9x70 0x70"}
+      - {series: 'atoll_group_size_bytes{group="g1"}', values: "12e9x70 6e8x70"}
+      - {series: 'atoll_group_size_bytes{group="g2"}', values: "8e9x70 0x70"}
       - {series: 'atoll_group_capacity{group="g1"}', values: "100x140"}
       - {series: 'atoll_group_capacity{group="g2"}', values: "100x140"}
       - {series: 'atoll_moves_active', values: "0x140"}

@@ -4,21 +4,20 @@ use super::AgentStatusCache;
 use atoll_core::catalog::Catalog;
 use atoll_core::rebalance::{ShardSize, ShardTenant};
 use atoll_proto::internal::agent::shard_schema;
-use atoll_proto::{Durability, Namespace, ShardId, WorkerId};
+use atoll_proto::{Namespace, ShardId, WorkerId};
 use std::collections::BTreeMap;
 
-/// Returns the namespace with the most bytes in a shard, summed over the collections that are not
-/// ephemeral. Returns `None` for a shared shard without a known large namespace.
+/// Returns the namespace with the most bytes in a shard, summed over all collections. Returns `None`
+/// for a shared shard without a known large namespace.
 pub fn largest_tenant(cache: &AgentStatusCache, catalog: &Catalog, shard: ShardId) -> Option<ShardTenant> {
     if let Some(namespace) = catalog.shard_range(shard).namespace() {
-        let size = catalog.movable_shard_size(|collection| cache.size(Some(shard), collection)).unwrap_or_default();
+        let size = cache.shard_size(catalog, shard).unwrap_or_default();
         let dedicated_shards = catalog.dedicated_shards(namespace).len();
         return Some(ShardTenant { namespace: namespace.clone(), size, dedicated_shards });
     }
 
     let mut sizes: BTreeMap<String, ShardSize> = BTreeMap::new();
-    let collections = catalog.collections.values().filter(|found| found.settings.durability != Durability::Ephemeral);
-    for table in collections.filter_map(|collection| cache.table(Some(shard), &collection.name)) {
+    for table in catalog.collections.values().filter_map(|collection| cache.table(Some(shard), &collection.name)) {
         let bytes_per_row = table.bytes / table.rows.max(1);
         for large in table.large_namespaces.iter() {
             let size = sizes.entry(large.namespace.clone()).or_default();

@@ -317,7 +317,7 @@ impl Diagnostics {
     fn oversized_shards(&self, catalog: &Catalog) -> Vec<ReshardSuggestion> {
         let limit = shard_size_limit(catalog);
         let remedy = |shard: ShardId| {
-            let size = catalog.movable_shard_size(|collection| self.status_cache.size(Some(shard), collection))?;
+            let size = self.status_cache.shard_size(catalog, shard)?;
             if size.bytes <= limit || catalog.active_move(shard).is_some() {
                 return None;
             }

@@ -130,7 +130,6 @@ pub(super) fn rejection_problem(rejection: &CommandRejection) -> Problem {
         | CommandRejection::AliasOfAlias { .. }
         | CommandRejection::AlreadyOwner { .. }
         | CommandRejection::GroupDraining { .. }
-        | CommandRejection::EphemeralCollection { .. }
         | CommandRejection::ReplicationUnsupported { .. }
         | CommandRejection::ShardIndivisible { .. }
         | CommandRejection::AlreadyDedicated { .. }

@@ -47,7 +47,6 @@ pub mod names {
     pub const SHARD_BYTES: &str = "shard_size_bytes";
     pub const GROUP_SHARDS: &str = "atoll_group_shards";
     pub const GROUP_BYTES: &str = "atoll_group_size_bytes";
-    pub const GROUP_WEIGHTED_BYTES: &str = "atoll_group_weighted_bytes";
     pub const GROUP_CAPACITY: &str = "atoll_group_capacity";
     pub const GROUP_HAS_PRIMARY: &str = "atoll_group_has_primary";
     pub const GROUP_MEMBERS: &str = "atoll_group_members";
@@ -136,8 +135,6 @@ pub struct Metrics {
     pub group_shards: IntGaugeVec,
     /// [`names::GROUP_BYTES`] by `group`.
     pub group_bytes: IntGaugeVec,
-    /// [`names::GROUP_WEIGHTED_BYTES`] by `group`.
-    pub group_weighted_bytes: IntGaugeVec,
     /// [`names::GROUP_CAPACITY`] by `group`.
     pub group_capacity: IntGaugeVec,
     /// [`names::GROUP_HAS_PRIMARY`] by `group`.
@@ -245,11 +242,6 @@ impl Metrics {
             shard_bytes: gauge(names::SHARD_BYTES, "Size of a shard, including indexes.", &["shard_id"]),
             group_shards: gauge(names::GROUP_SHARDS, "Number of shards that a group owns.", &["group"]),
             group_bytes: gauge(names::GROUP_BYTES, "Total size of a group's shards.", &["group"]),
-            group_weighted_bytes: gauge(
-                names::GROUP_WEIGHTED_BYTES,
-                "Size of a group's shards for rebalancing, excluding ephemeral collections.",
-                &["group"],
-            ),
             group_capacity: gauge(
                 names::GROUP_CAPACITY,
                 "Relative capacity of a group for shard placement.",

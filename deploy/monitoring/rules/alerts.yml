@@ -152,7 +152,7 @@ groups:
       - alert: AtollImbalance
         expr: >-
           abs(atoll:group:imbalance) > scalar(atoll:threshold{of="imbalance"})
-          and on () sum(max by (group) (atoll_group_weighted_bytes)) > scalar(atoll:threshold{of="imbalance_min_bytes"})
+          and on () sum(max by (group) (atoll_group_size_bytes)) > scalar(atoll:threshold{of="imbalance_min_bytes"})
           and on () max(atoll_moves_active) == 0
         for: 15m
         labels: {severity: warning}

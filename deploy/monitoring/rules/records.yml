@@ -46,9 +46,9 @@ groups:
       # groups of unknown size.
       - record: atoll:group:imbalance
         expr: >-
-          (max by (group) (atoll_group_weighted_bytes) / (max by (group) (atoll_group_capacity) > 0))
-          / on () group_left () (sum(max by (group) (atoll_group_weighted_bytes) and max by (group) (atoll_group_capacity) > 0)
-          / sum(max by (group) (atoll_group_capacity) and max by (group) (atoll_group_weighted_bytes))) - 1
+          (max by (group) (atoll_group_size_bytes) / (max by (group) (atoll_group_capacity) > 0))
+          / on () group_left () (sum(max by (group) (atoll_group_size_bytes) and max by (group) (atoll_group_capacity) > 0)
+          / sum(max by (group) (atoll_group_capacity) and max by (group) (atoll_group_size_bytes))) - 1
 
       # Disk and PostgreSQL health, per instance.
       - record: atoll:postgres:disk_free_ratio

@@ -88,9 +88,6 @@ pub struct RebalanceReport {
     pub stays: Vec<UnmovedShards>,
     /// The estimated cost of the moves.
     pub cost: MoveCost,
-    /// The ephemeral (unlogged) collections that lose their entries in the moved shards.
-    #[serde(default)]
-    pub empties: Vec<String>,
     /// The resharding jobs that would achieve what moves cannot, largest shard first. Applying the
     /// plan does not run them.
     #[serde(default)]
@@ -124,13 +121,6 @@ pub enum SuggestionKind {
     Isolate,
     /// Distribute the namespace over several shards.
     Spread,
-}
-
-impl RebalanceReport {
-    /// Returns the explanation and remedy if an ephemeral collection blocks moves that are needed.
-    pub fn blocked_reason(&self) -> Option<&str> {
-        self.stays.iter().find(|stay| stay.reason == StayReason::Ephemeral).map(|stay| stay.detail.as_str())
-    }
 }
 
 /// A group's load before and after a plan.
@@ -173,10 +163,9 @@ pub enum GroupParticipation {
 pub struct GroupLoad {
     /// The number of shards.
     pub shards: u32,
-    /// The number of rows at the last count. Ephemeral collections are excluded, because their rows
-    /// are not moved.
+    /// The number of rows at the last count.
     pub rows: u64,
-    /// The size in bytes, excluding ephemeral collections.
+    /// The size in bytes.
     pub bytes: u64,
     /// The load per unit of capacity, relative to the mean of the active groups: 1.2 is 20 % above
     /// the mean. Null if the group does not participate, or if there is no load.
@@ -264,9 +253,6 @@ pub enum StayReason {
     Uncounted,
     /// The group is being drained, but no other group can receive the shards.
     NoTarget,
-    /// The shards should move, but that would discard the entries of an ephemeral collection. See
-    /// `empties_ephemeral` in the rebalance policy.
-    Ephemeral,
     /// The shards have objects that Atoll did not create, such as views, which a move would lose.
     Pinned,
 }
@@ -334,11 +320,6 @@ pub struct RebalancePolicy {
     /// the next scheduled time. Null for no limit.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 10080))]
     pub window_minutes: Option<u32>,
-    /// Whether moves may discard a shard's entries in ephemeral collections, which cannot be
-    /// copied. If false, no shard can move while such a collection with `hash` distribution exists.
-    /// Also applies to manual moves, regardless of `enabled`. Omitted from responses when false.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub empties_ephemeral: bool,
     /// The size in bytes above which plans and findings suggest resharding a shard. Defaults to
     /// 50 GiB. Applies regardless of `enabled`.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
@@ -354,7 +335,6 @@ impl Default for RebalancePolicy {
             schedule: "0 2 * * 0".to_owned(),
             max_parallel_moves: ApplyPlanRequest::default_parallel_moves(),
             window_minutes: None,
-            empties_ephemeral: false,
             max_shard_bytes: 50 << 30,
         }
     }
@@ -477,8 +457,6 @@ pub enum MoveSkipReason {
     ShardRelocated,
     /// Another move of the shard is in progress or has not been cleaned up yet.
     ConflictingMove,
-    /// An ephemeral collection blocks moves.
-    Ephemeral,
     /// The target group is draining or has been removed.
     TargetUnavailable,
 }
@@ -488,7 +466,6 @@ impl fmt::Display for MoveSkipReason {
         f.write_str(match self {
             Self::ShardRelocated => "the shard is no longer on the planned source group",
             Self::ConflictingMove => "another move of the shard was in progress or not yet cleaned up",
-            Self::Ephemeral => "an ephemeral collection blocked the move; create a new plan",
             Self::TargetUnavailable => "the target group is draining or has been removed",
         })
     }

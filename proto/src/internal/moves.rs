@@ -16,7 +16,7 @@ use crate::api::problem::ProblemCode;
 use crate::internal::catalog_history::CatalogPosition;
 use crate::internal::worker_database::{DesiredCollection, PostgresAddress, shard_schema};
 use crate::types::shard_map::ShardRange;
-use crate::{CatalogVersion, Durability, Generation, GroupId, MoveId, ShardId};
+use crate::{CatalogVersion, Generation, GroupId, MoveId, ShardId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -65,9 +65,6 @@ pub struct MoveSpec {
     pub collections: Vec<DesiredCollection>,
     /// The cluster's initial shard count, which defines the hash ring.
     pub ring_shards: u32,
-    /// If true, the tables of ephemeral collections are recreated empty on the target, because
-    /// PostgreSQL does not replicate unlogged tables.
-    pub empties_ephemeral: bool,
     /// True once the catalog has made the targets the owners.
     pub has_switched: bool,
 }
@@ -107,16 +104,6 @@ pub fn marker_table(id: MoveId) -> String {
 }
 
 impl MoveSpec {
-    /// Returns true if the move copies this collection's rows.
-    pub fn is_copied(&self, collection: &DesiredCollection) -> bool {
-        !self.empties_ephemeral || collection.settings.durability != Durability::Ephemeral
-    }
-
-    /// Returns the collections whose rows the move copies.
-    pub fn copied_collections(&self) -> impl Iterator<Item = &DesiredCollection> {
-        self.collections.iter().filter(move |collection| self.is_copied(collection))
-    }
-
     /// Returns the sources on the group that received this description.
     pub fn local_sources(&self) -> impl Iterator<Item = &MoveSource> {
         self.sources.iter().filter(|source| source.group == self.group)

@@ -268,7 +268,6 @@ fn run_scheduled_rebalance(builder: &mut LogBuilder, a: GroupId, b: GroupId) {
         max_parallel_moves: 2,
         window_minutes: Some(90),
         max_shard_bytes: 20 << 30,
-        empties_ephemeral: true,
     };
     builder.push(CatalogCommand::SetRebalancePolicy { policy, now_s: 1_000_000 });
     let moves =

@@ -139,7 +139,6 @@ impl Catalog {
             target_generation: job.target_generation,
             collections,
             ring_shards: self.initial_shard_count(),
-            empties_ephemeral: job.empties_ephemeral,
             has_switched: job.phase.has_switched(),
         })
     }

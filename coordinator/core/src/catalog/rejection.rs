@@ -186,13 +186,6 @@ pub enum CommandRejection {
          waiting for"
     )]
     MoveCleanupPending { id: MoveId, shard: ShardId },
-    /// Ephemeral collections block moves, because PostgreSQL does not replicate unlogged tables.
-    #[error(
-        "collection {name} is ephemeral and cannot be copied, so no shard can move. Allow moves to discard \
-         its entries in the moved shards (atoll rebalance policy --empties-ephemeral true), change its \
-         durability, or drop it"
-    )]
-    EphemeralCollection { name: CollectionName },
     #[error(
         "shard {shard} has only one ring point or key bucket, so it cannot be split; isolate or spread its \
          largest namespace, or move the shard to a larger group"

@@ -3,7 +3,7 @@
 use super::Catalog;
 use crate::rebalance::ShardSize;
 use atoll_proto::api::collection::CollectionState;
-use atoll_proto::{CollectionName, Distribution, Durability};
+use atoll_proto::{CollectionName, Distribution};
 
 impl Catalog {
     /// Returns a shard's size over all active sharded collections. `table_size` returns the rows
@@ -12,23 +12,8 @@ impl Catalog {
     /// Returns `None` if any table's size is unknown, because a shard that was just created or
     /// moved would otherwise appear smaller than it is.
     pub fn shard_size(&self, table_size: impl Fn(&CollectionName) -> Option<(u64, u64)>) -> Option<ShardSize> {
-        self.sum_table_sizes(|_| true, table_size)
-    }
-
-    /// Like [`Self::shard_size`], but without ephemeral collections, which a move does not copy.
-    pub fn movable_shard_size(&self, table_size: impl Fn(&CollectionName) -> Option<(u64, u64)>) -> Option<ShardSize> {
-        self.sum_table_sizes(|durability| durability != Durability::Ephemeral, table_size)
-    }
-
-    fn sum_table_sizes(
-        &self,
-        includes: impl Fn(Durability) -> bool,
-        table_size: impl Fn(&CollectionName) -> Option<(u64, u64)>,
-    ) -> Option<ShardSize> {
         let sharded = self.collections.values().filter(|collection| {
-            collection.state == CollectionState::Active
-                && collection.settings.distribution == Distribution::Hash
-                && includes(collection.settings.durability)
+            collection.state == CollectionState::Active && collection.settings.distribution == Distribution::Hash
         });
 
         let mut size = ShardSize::default();

@@ -46,10 +46,6 @@ pub struct MoveJob {
     pub write_pause_ms: Option<u32>,
     /// The number of collection rows that verification compared. `None` before verification.
     pub rows: Option<u64>,
-    /// True if the move may discard the contents of ephemeral collections, whose unlogged tables
-    /// PostgreSQL does not replicate. Fixed when the move is requested.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub empties_ephemeral: bool,
     /// The reason why the move was aborted. `None` if it was not, or if it was cancelled on
     /// request.
     pub error: Option<String>,
@@ -127,7 +123,6 @@ impl MoveJob {
             attempts: 0,
             write_pause_ms: None,
             rows: None,
-            empties_ephemeral: false,
             error: None,
             cleanups: BTreeSet::new(),
         }

@@ -15,13 +15,8 @@ pub struct PlannerInput {
     pub groups: BTreeMap<GroupId, PlannerGroup>,
     /// All placed shards.
     pub shards: BTreeMap<ShardId, PlannerShard>,
-    /// The reason why no move may start, with its remedy. `None` if moves are allowed.
-    pub blocked_reason: Option<String>,
     /// The shards that cannot move, each with a list of the objects that a move would lose.
     pub pinned: BTreeMap<ShardId, String>,
-    /// The names of the ephemeral collections (unlogged tables, which are not replicated). A shard
-    /// loses its entries in them when it moves.
-    pub ephemeral: Vec<String>,
     /// The largest namespace of each shard that has a large or a dedicated one.
     pub tenants: BTreeMap<ShardId, ShardTenant>,
     /// The size above which a shard should be resharded. `None` for no limit.

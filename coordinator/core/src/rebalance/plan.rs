@@ -54,14 +54,14 @@ impl ShardMove {
 
 /// Plans the moves that empty draining groups and balance the others. The result is deterministic.
 pub fn plan(input: &PlannerInput, policy: BalancePolicy) -> MovePlan {
-    // If no shard has any load (for example, if all collections are ephemeral), one group could
-    // receive them all without appearing fuller. Balance by shard count instead.
+    // If no shard has any load, one group could receive them all without appearing fuller. Balance
+    // by shard count instead.
     let has_no_load = input.shards.values().all(|shard| shard.load(policy) == Some(0));
     if has_no_load && policy.by() == BalanceBy::Load {
         // An idle cluster needs no balancing, so only its drains go by shard count.
         let drains = plan_drains(&mut BalanceState::new(input, policy.by_count()), |_| true);
-        let steps = drains.into_iter().map(|step| PlanStep { load: 0, ..step }).collect();
-        return finish_plan(input, policy, BalanceState::new(input, policy), steps);
+        let steps: Vec<PlanStep> = drains.into_iter().map(|step| PlanStep { load: 0, ..step }).collect();
+        return finish_plan(input, policy, BalanceState::new(input, policy), &steps);
     }
 
     let policy = if has_no_load { policy.by_count() } else { policy };
@@ -75,18 +75,12 @@ pub fn plan(input: &PlannerInput, policy: BalancePolicy) -> MovePlan {
     balance_groups(&mut balance, policy, &mut steps, max_steps);
 
     let steps = collapse_repeated_moves(&start, steps);
-    finish_plan(input, policy, start, steps)
+    finish_plan(input, policy, start, &steps)
 }
 
-fn finish_plan(input: &PlannerInput, policy: BalancePolicy, start: BalanceState, steps: Vec<PlanStep>) -> MovePlan {
-    // If the catalog would reject the moves, only explain them in the report.
-    let (steps, blocked_steps) = match input.blocked_reason {
-        None => (steps, Vec::new()),
-        Some(_) => (Vec::new(), steps),
-    };
-
+fn finish_plan(input: &PlannerInput, policy: BalancePolicy, start: BalanceState, steps: &[PlanStep]) -> MovePlan {
     let moves = steps.iter().map(|PlanStep { shard, from, to, .. }| ShardMove { shard: *shard, from: *from, to: *to });
-    MovePlan { moves: moves.collect(), report: build_report(input, policy, start, &steps, &blocked_steps) }
+    MovePlan { moves: moves.collect(), report: build_report(input, policy, start, steps) }
 }
 
 fn plan_drains(balance: &mut BalanceState, is_counted: impl Fn(ShardId) -> bool) -> Vec<PlanStep> {

@@ -173,48 +173,6 @@ fn drain_without_target_is_reported() {
 }
 
 #[test]
-fn blocked_moves_are_reported_but_not_planned() {
-    let mut blocked = make_input(&[
-        (100, Draining, &[5, 30]),
-        (100, Active, &[10]),
-        (100, Active, &[20, 20, 20, 20]),
-        (100, Unreachable, &[1]),
-    ]);
-    // A move discards the shard's entries in ephemeral (unlogged) collections, which the report
-    // lists in `empties`. If the policy forbids that loss, the caller sets `blocked_reason`.
-    blocked.ephemeral = vec!["scratch".to_owned()];
-    let unblocked = plan(&blocked, by_bytes());
-    assert!(!unblocked.moves.is_empty());
-    assert_eq!((&unblocked.report.empties, unblocked.report.blocked_reason()), (&blocked.ephemeral, None));
-
-    blocked.blocked_reason = Some("scratch is ephemeral".to_owned());
-    let blocked_plan = plan(&blocked, by_bytes());
-    let report = &blocked_plan.report;
-    assert_eq!(
-        (moves(&blocked_plan), &report.empties, report.blocked_reason()),
-        (vec![], &vec![], blocked.blocked_reason.as_deref())
-    );
-    assert_eq!(report.imbalance_before, report.imbalance_after);
-    let expected =
-        [("g1", StayReason::Ephemeral, 2), ("g2", StayReason::TooEmpty, 1), ("g3", StayReason::Ephemeral, 4)];
-    assert_eq!(stays(&blocked_plan)[..3], expected);
-    for name in ["g1", "g2", "g3"] {
-        let obstacle = group_report(&blocked_plan, name).obstacle.clone().unwrap();
-        assert!(obstacle.ends_with("shards cannot move while a collection is ephemeral"), "{obstacle}");
-    }
-
-    // No move would involve g2. It is too full only because g3 stays empty.
-    let indirect = make_input(&[(100, Draining, &[10, 10]), (100, Active, &[10, 10]), (100, Active, &[])]);
-    let indirect = plan(&PlannerInput { blocked_reason: blocked.blocked_reason.clone(), ..indirect }, by_bytes());
-    assert_eq!(stays(&indirect), [("g1", StayReason::Ephemeral, 2), ("g2", StayReason::Ephemeral, 2)]);
-    assert!(group_report(&indirect, "g2").obstacle.as_ref().unwrap().ends_with("ephemeral"));
-
-    let balanced = make_input(&[(100, Active, &[10, 11]), (100, Active, &[9, 8])]);
-    let balanced = plan(&PlannerInput { blocked_reason: blocked.blocked_reason, ..balanced }, by_bytes());
-    assert_eq!(balanced.report.blocked_reason(), None, "no moves are needed anyway");
-}
-
-#[test]
 fn uncounted_group_is_excluded_from_balancing() {
     let mut unknown = make_input(&[(100, Active, &[10, 10, 10, 10]), (100, Active, &[0]), (100, Active, &[])]);
     unknown.shards.get_mut(&ShardId(4)).unwrap().size = None;

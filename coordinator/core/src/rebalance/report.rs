@@ -15,9 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The maximum number of example shard IDs per group and reason.
 const MAX_EXAMPLES: usize = 5;
 
-/// The short reason for blocked moves: a move would empty an ephemeral (unlogged) collection. The
-/// entries for unmoved shards carry the full explanation.
-const BLOCKED: &str = "shards cannot move while a collection is ephemeral";
 const ALREADY_MOVING: &str =
     "already moving, or waiting for an earlier move's cleanup (see atoll move list, atoll doctor)";
 const UNREACHABLE: &str = "its primary is unresponsive or not set up for moves, or too few of its workers are in sync to \
@@ -26,14 +23,12 @@ const UNREACHABLE: &str = "its primary is unresponsive or not set up for moves, 
 const PINNED: &str = "objects that Atoll did not create keep some of its shards from moving";
 const NOT_A_SOURCE: &str = "its server is not set up as a move source (see atoll doctor)";
 
-/// Builds the report for `steps` applied to `start`. `blocked_steps` are the moves that would have
-/// been planned if shards were allowed to move.
+/// Builds the report for `steps` applied to `start`.
 pub(super) fn build_report(
     input: &PlannerInput,
     policy: BalancePolicy,
     start: BalanceState,
     steps: &[PlanStep],
-    blocked_steps: &[PlanStep],
 ) -> RebalanceReport {
     let mut end = start.clone();
     for step in steps {
@@ -48,7 +43,6 @@ pub(super) fn build_report(
         mean: end.mean_utilization(),
         start,
         end,
-        blocked_steps,
     };
     let moves = builder.moves(steps);
 
@@ -61,7 +55,6 @@ pub(super) fn build_report(
         moves,
         groups: builder.groups(steps),
         stays: builder.stays(steps),
-        empties: if steps.is_empty() { Vec::new() } else { input.ephemeral.clone() },
         suggestions: suggest(input, policy, &builder.end, steps),
     }
 }
@@ -75,8 +68,6 @@ struct ReportBuilder<'a> {
     mean: Option<f64>,
     start: BalanceState,
     end: BalanceState,
-    /// The moves that would have been planned if shards were allowed to move.
-    blocked_steps: &'a [PlanStep],
 }
 
 impl ReportBuilder<'_> {
@@ -206,16 +197,10 @@ impl ReportBuilder<'_> {
     /// Explains why a group remains unbalanced or undrained after the plan, if it does.
     fn obstacle(&self, group: GroupId, shards_after: u32) -> Option<String> {
         let level = describe_utilization(self.relative_utilization(&self.end, group).unwrap_or_default());
-        // Blocked moves distort the final balance even for groups that they do not involve.
-        let is_blocked = !self.blocked_steps.is_empty();
-        let is_unbalanced = || self.end.is_too_full(group, self.policy) || self.end.is_too_empty(group, self.policy);
 
         match self.participation[&group] {
             GroupParticipation::Active if self.end.utilization(group).is_none() => {
                 Some("it receives shards of unknown size: plan again after they have moved".to_owned())
-            }
-            GroupParticipation::Active if is_blocked && is_unbalanced() => {
-                Some(format!("it remains {level}: {BLOCKED}"))
             }
             GroupParticipation::Active if self.end.is_too_full(group, self.policy) => {
                 Some(format!("it remains {level}: {}", self.why_too_full(group, shards_after)))
@@ -224,7 +209,6 @@ impl ReportBuilder<'_> {
                 Some(format!("it remains {level}: {}", self.why_too_empty(group)))
             }
             GroupParticipation::Active => None,
-            GroupParticipation::Draining if is_blocked => Some(format!("it cannot be drained: {BLOCKED}")),
             GroupParticipation::Draining if shards_after == 0 => None,
             GroupParticipation::Draining if self.has_pinned_shard(group) => {
                 Some(format!("it cannot be drained: {PINNED}"))
@@ -306,11 +290,8 @@ impl ReportBuilder<'_> {
 
     fn stay_reason(&self, group: GroupId) -> StayReason {
         match self.participation.get(&group) {
-            Some(_) if self.blocked_steps.iter().any(|step| step.from == group) => StayReason::Ephemeral,
             Some(GroupParticipation::Active) if self.end.utilization(group).is_none() => StayReason::Uncounted,
-            Some(GroupParticipation::Active) if self.end.is_too_full(group, self.policy) => {
-                if self.blocked_steps.is_empty() { StayReason::TooLarge } else { StayReason::Ephemeral }
-            }
+            Some(GroupParticipation::Active) if self.end.is_too_full(group, self.policy) => StayReason::TooLarge,
             Some(GroupParticipation::Active) if self.end.is_too_empty(group, self.policy) => StayReason::TooEmpty,
             Some(GroupParticipation::Active) if self.is_idle() => StayReason::NoLoad,
             Some(GroupParticipation::Active) => StayReason::Balanced,
@@ -338,7 +319,6 @@ impl ReportBuilder<'_> {
             StayReason::Unreachable => format!("no shard can move from {name}: {UNREACHABLE}"),
             StayReason::Uncounted => format!("the shards of {name} have not been measured yet"),
             StayReason::NoTarget => format!("{name} is draining, but no active group can receive its shards"),
-            StayReason::Ephemeral => self.input.blocked_reason.clone().unwrap_or_default(),
             StayReason::Pinned => {
                 let describe = |id: &ShardId| Some(format!("shard {id} ({})", self.input.pinned.get(id)?));
                 let shards: Vec<String> = examples.iter().filter_map(describe).collect();

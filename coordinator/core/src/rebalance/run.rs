@@ -88,9 +88,7 @@ impl RunMoveStatus {
         match self {
             Self::Cancelled(_)
             | Self::Failed(..)
-            | Self::Skipped(
-                MoveSkipReason::ConflictingMove | MoveSkipReason::Ephemeral | MoveSkipReason::TargetUnavailable,
-            )
+            | Self::Skipped(MoveSkipReason::ConflictingMove | MoveSkipReason::TargetUnavailable)
             | Self::DependencyFailed => true,
             Self::Waiting | Self::InProgress(_) | Self::Moved(_) | Self::Skipped(MoveSkipReason::ShardRelocated) => {
                 false

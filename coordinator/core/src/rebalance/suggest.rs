@@ -82,8 +82,8 @@ pub fn suggest_for_size(
 /// the largest shard of the fullest group.
 fn imbalances(input: &PlannerInput, policy: BalancePolicy, end: &BalanceState, steps: &[PlanStep]) -> Vec<Excess> {
     let Some(mean) = end.mean_utilization() else { return Vec::new() };
-    // The shards' granularity is not the obstacle while moves are blocked or jobs are in progress.
-    if input.blocked_reason.is_some() || input.shards.values().any(|shard| shard.moving_to.is_some()) {
+    // The shards' granularity is not the obstacle while jobs are in progress.
+    if input.shards.values().any(|shard| shard.moving_to.is_some()) {
         return Vec::new();
     }
 

@@ -190,8 +190,7 @@ fn planner_input(
     });
 
     let shards = catalog.placements.iter().map(|(id, placement)| {
-        // Only data that a move would copy counts toward the balance.
-        let shard_size = catalog.movable_shard_size(|collection| size(*id, collection));
+        let shard_size = catalog.shard_size(|collection| size(*id, collection));
 
         // A shard cannot move again until its previous move has been cleaned up.
         let open_move = catalog.moves.values().find(|job| job.is_open() && job.involves_shard(*id));
@@ -202,13 +201,7 @@ fn planner_input(
         (*id, PlannerShard { group: placement.group, moving_to, size: shard_size, query_load: None })
     });
 
-    PlannerInput {
-        groups: groups.collect(),
-        shards: shards.collect(),
-        blocked_reason: catalog.check_shards_movable().map(|rejection| rejection.to_string()),
-        ephemeral: catalog.ephemeral_collections().map(ToString::to_string).collect(),
-        ..PlannerInput::default()
-    }
+    PlannerInput { groups: groups.collect(), shards: shards.collect(), ..PlannerInput::default() }
 }
 
 #[cfg(test)]

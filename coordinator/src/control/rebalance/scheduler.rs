@@ -101,9 +101,6 @@ async fn next_command(
     if !all_groups_reported(&summary.report) && should_wait_for_agents(due_s, leader_since_s, now_s) {
         return None;
     }
-    if let Some(reason) = summary.report.blocked_reason() {
-        tracing::warn!(reason, "the scheduled rebalancing plan is blocked and contains no moves");
-    }
 
     let plan = (!planned.moves.is_empty()).then(|| ScheduledPlan {
         plan_id: summary.plan_id.clone(),

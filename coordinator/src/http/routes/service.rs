@@ -127,13 +127,10 @@ fn scrape(app: &AppState) -> String {
     set_pool_gauges(app);
 
     let routing = app.node.routing_table();
-    let mut shard_bytes_by_group: BTreeMap<GroupId, Vec<[Option<u64>; 2]>> = BTreeMap::new();
+    let mut shard_bytes_by_group: BTreeMap<GroupId, Vec<Option<u64>>> = BTreeMap::new();
     for route in routing.shards() {
         let size = app.status_cache.shard_size(&routing.catalog, route.shard);
-        let movable =
-            routing.catalog.movable_shard_size(|collection| app.status_cache.size(Some(route.shard), collection));
-        let bytes = [size, movable].map(|measured| measured.map(|size| size.bytes));
-        shard_bytes_by_group.entry(route.group).or_default().push(bytes);
+        shard_bytes_by_group.entry(route.group).or_default().push(size.map(|size| size.bytes));
 
         let Some(size) = size else { continue };
         let shard = route.shard.to_string();
@@ -191,7 +188,6 @@ fn reset_labeled_gauges(metrics: &Metrics) {
         &metrics.worker_up,
         &metrics.group_shards,
         &metrics.group_bytes,
-        &metrics.group_weighted_bytes,
         &metrics.group_capacity,
         &metrics.group_has_primary,
         &metrics.group_members,
@@ -217,20 +213,17 @@ fn set_pool_gauges(app: &AppState) {
     }
 }
 
-/// Sets a group's size and capacity gauges. Each element of `shards` holds one shard's total bytes
-/// and the bytes that a move would copy, with `None` for an unknown size.
-fn set_group_gauges(app: &AppState, catalog: &Catalog, group: &Group, shards: &[[Option<u64>; 2]]) {
+/// Sets a group's size and capacity gauges. Each element of `shards` holds one shard's bytes, or
+/// `None` for an unknown size.
+fn set_group_gauges(app: &AppState, catalog: &Catalog, group: &Group, shards: &[Option<u64>]) {
     let metrics = &app.metrics;
     let labels = [group.name.as_str()];
     metrics.group_shards.with_label_values(&labels).set(shards.len() as i64);
 
     // Omit the gauge if any size is unknown, because a partial sum would make the group look
     // emptier than it is.
-    if let Some(bytes) = shards.iter().map(|[total, _]| *total).sum::<Option<u64>>() {
+    if let Some(bytes) = shards.iter().copied().sum::<Option<u64>>() {
         metrics.group_bytes.with_label_values(&labels).set(bytes as i64);
-    }
-    if let Some(bytes) = shards.iter().map(|[_, movable]| *movable).sum::<Option<u64>>() {
-        metrics.group_weighted_bytes.with_label_values(&labels).set(bytes as i64);
     }
 
     // A draining group's target size is zero.

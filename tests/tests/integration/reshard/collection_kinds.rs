@@ -1,5 +1,5 @@
-//! Verifies that resharding keeps the entries of an ephemeral collection, which a move discards, and
-//! builds an HNSW index before the cutover.
+//! Verifies that resharding keeps the entries of an ephemeral collection, and builds an HNSW index
+//! before the cutover.
 
 #![allow(clippy::unwrap_used)]
 

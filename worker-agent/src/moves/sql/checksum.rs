@@ -76,7 +76,7 @@ async fn checksum_tables(
     schemas: &[String],
 ) -> Result<Vec<TableChecksum>, PgError> {
     let mut checksums = Vec::new();
-    for collection in spec.copied_collections() {
+    for collection in &spec.collections {
         let table = collection.name.as_str();
         let row = row_text_expression(&collection.settings);
         let scans: Vec<String> = schemas

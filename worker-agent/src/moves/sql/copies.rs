@@ -38,13 +38,7 @@ pub(super) async fn create(session: &PgSession, spec: &MoveSpec) -> Result<(), P
             escape_literal(&copy_comment(spec))
         ));
         for collection in &spec.collections {
-            let create_table = if spec.is_copied(collection) {
-                ddl::create_bare_table(&schema, collection)
-            } else {
-                // This table stays empty, so its indexes are free to build now.
-                ddl::create_table(&schema, collection)
-            };
-            statements.push_str(&create_table);
+            statements.push_str(&ddl::create_bare_table(&schema, collection));
         }
 
         session.run("create a copy's tables", &statements).await?;
@@ -113,7 +107,7 @@ pub async fn progress(session: &PgSession, spec: &MoveSpec) -> Result<MoveProgre
 /// Runs ANALYZE on the copied tables in `schemas`. The session must have no statement timeout.
 pub(super) async fn analyze(session: &PgSession, spec: &MoveSpec, schemas: &[String]) -> Result<(), PgError> {
     for schema in schemas {
-        for collection in spec.copied_collections() {
+        for collection in &spec.collections {
             let table = qualified(schema, collection.name.as_str());
             session.run("analyze a copy", &format!("set local lock_timeout = 0; analyze {table}")).await?;
         }

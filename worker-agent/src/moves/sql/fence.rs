@@ -70,7 +70,7 @@ impl WriteFence {
 /// Begins a transaction and locks all tables of this group's sources against writes. A schema's
 /// idempotency table comes first, which matches the writers' lock order.
 async fn lock_shard(session: &PgSession, spec: &MoveSpec, lock_timeout: Duration) -> Result<(), PgError> {
-    let tables = source_tables(spec, spec.collections.iter()).join(", ");
+    let tables = source_tables(spec).join(", ");
     // Only this timeout releases the locks of an agent that is suspended.
     let idle_timeout = (lock_timeout * 8).max(MIN_IDLE_IN_TRANSACTION_TIMEOUT);
 

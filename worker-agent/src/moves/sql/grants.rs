@@ -19,7 +19,7 @@ const GRANT_LOCK_CLASS: i32 = 0x6174_6f72;
 pub(super) fn grant_statements(spec: &MoveSpec) -> String {
     let role = escape_identifier(MOVE_ROLE);
     let schemas: Vec<String> = source_schemas(spec).iter().map(|schema| escape_identifier(schema)).collect();
-    let mut tables = source_tables(spec, spec.copied_collections());
+    let mut tables = source_tables(spec);
     tables.push(qualified("atoll", &spec.marker_table()));
 
     format!(

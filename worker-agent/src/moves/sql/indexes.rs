@@ -58,7 +58,7 @@ impl CopyIndexPlan {
 
         let mut tables = Vec::new();
         for schema in &schemas {
-            for collection in spec.copied_collections() {
+            for collection in &spec.collections {
                 let hnsw = plan_hnsw(session, schema, collection, &existing).await?;
                 tables.push(TableIndexes {
                     schema: schema.clone(),

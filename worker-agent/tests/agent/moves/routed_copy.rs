@@ -139,7 +139,6 @@ async fn emptied_ephemeral_tables_stop_the_job_and_leftovers_are_dropped() {
     let fixture = WorkerFixture::new("routed-sentinel").await;
     let mut job = Job::start(&fixture, &[1], vec![(1, ShardRange::initial(ShardId(1)))]).await;
     job.spec.collections[0].settings.durability = Durability::Ephemeral;
-    job.spec.empties_ephemeral = false;
     job.run(10, MoveOperation::PrepareSource, None).await;
     job.run(10, MoveOperation::CreateCopy, None).await;
     job.run(11, MoveOperation::CopyRows, None).await;

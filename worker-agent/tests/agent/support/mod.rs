@@ -354,7 +354,6 @@ pub(crate) fn move_spec(fixture: &WorkerFixture, database: &str) -> MoveSpec {
         target_generation: Generation(2),
         collections: vec![collection(5, "memories")],
         ring_shards: 3,
-        empties_ephemeral: false,
         has_switched: false,
     }
 }

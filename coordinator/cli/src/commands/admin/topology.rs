@@ -29,9 +29,6 @@ pub(crate) enum ShardCommand {
     /// target group. Collections cannot be created, changed, reindexed or dropped until then.
     /// Ctrl-C only stops the progress display.
     ///
-    /// By default, no shard can move while an ephemeral collection exists (see `atoll rebalance
-    /// policy --help`).
-    ///
     /// Example: `atoll shard move 7 --to g2`
     Move(StartMoveArgs),
     /// Give half of a shard to a new shard, and wait for the job to finish.

@@ -108,9 +108,7 @@ pub(crate) struct CreateArgs {
     ///
     /// local: flushed to disk on the primary only.
     ///
-    /// ephemeral: stored in an unlogged table, and lost in a PostgreSQL crash or a failover. By
-    /// default, no shard can move while such a collection exists (see `atoll rebalance policy
-    /// --help`).
+    /// ephemeral: stored in an unlogged table, and lost in a PostgreSQL crash or a failover.
     #[arg(long, value_parser = one_of::<Durability>(DURABILITIES))]
     durability: Option<Durability>,
     /// Type of vector index (default: quantized).

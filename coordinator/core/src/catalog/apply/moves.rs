@@ -6,9 +6,8 @@
 use crate::catalog::{Catalog, CommandOutcome, CommandRejection, Placement, ReshardedShard};
 use crate::moves::{CleanupItem, MoveJob, MoveSource, MoveTarget, PhaseResult};
 use atoll_proto::api::admin::GroupState;
-use atoll_proto::api::collection::CollectionState;
 use atoll_proto::api::moves::MovePhase;
-use atoll_proto::{CatalogVersion, CollectionName, Distribution, Durability, Generation, GroupId, MoveId, ShardId};
+use atoll_proto::{CatalogVersion, Generation, GroupId, MoveId, ShardId};
 
 /// The number of finished moves that the catalog retains for display. Older ones are pruned when a
 /// move starts.
@@ -35,7 +34,6 @@ impl Catalog {
         let targets = vec![MoveTarget { shard, group: to, range: self.shard_range(shard) }];
         let job = MoveJob {
             target_generation: Generation(self.highest_generation(&[shard]).0 + 1),
-            empties_ephemeral: self.empties_ephemeral(),
             ..MoveJob::new(token, sources, targets, generation, CatalogVersion(version), max_write_pause_ms)
         };
 
@@ -51,7 +49,7 @@ impl Catalog {
 
         self.check_target_group(to)?;
         self.check_no_open_move(shard)?;
-        self.check_shards_movable().map_or(Ok(placement), Err)
+        Ok(placement)
     }
 
     pub(super) fn move_with_token(&self, token: &str) -> Option<MoveId> {
@@ -210,29 +208,6 @@ impl Catalog {
 
         let (id, job) = self.moves.iter().find(|(_, job)| job.blocks_collection_changes())?;
         Some(CommandRejection::MoveInProgress { id: *id, shard: job.shard() })
-    }
-
-    /// Returns a rejection if no shard can move: an ephemeral collection exists, and the policy
-    /// does not allow moves to discard its entries.
-    pub fn check_shards_movable(&self) -> Option<CommandRejection> {
-        let name = self.ephemeral_collections().next().filter(|_| !self.empties_ephemeral())?;
-        Some(CommandRejection::EphemeralCollection { name: name.clone() })
-    }
-
-    /// Returns the sharded ephemeral collections, whose unlogged tables PostgreSQL does not
-    /// replicate.
-    pub fn ephemeral_collections(&self) -> impl Iterator<Item = &CollectionName> {
-        self.collections
-            .values()
-            .filter(|collection| collection.settings.distribution == Distribution::Hash)
-            .filter(|collection| collection.state != CollectionState::Dropping)
-            .filter(|collection| collection.settings.durability == Durability::Ephemeral)
-            .map(|collection| &collection.name)
-    }
-
-    /// Returns whether the policy allows moves to discard the entries of ephemeral collections.
-    pub(crate) fn empties_ephemeral(&self) -> bool {
-        self.schedule.as_ref().is_some_and(|schedule| schedule.policy.empties_ephemeral)
     }
 
     fn prune_finished_moves(&mut self) {

@@ -1,13 +1,12 @@
 //! Tests for the effect of ephemeral and reference collections on shard moves.
 //!
-//! An ephemeral collection uses unlogged tables, which a move cannot copy. A reference collection
-//! has a full copy in every group.
+//! An ephemeral collection uses unlogged tables. A reference collection has a full copy in every
+//! group.
 
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::catalog::{CatalogCommand, testing};
-use atoll_proto::api::rebalance::RebalancePolicy;
-use atoll_proto::{CollectionId, CollectionSettings};
+use atoll_proto::{CollectionId, CollectionSettings, Distribution, Durability};
 
 fn put_ephemeral(name: &str) -> CatalogCommand {
     let settings = CollectionSettings { durability: Durability::Ephemeral, ..CollectionSettings::memory_entries() };
@@ -30,47 +29,14 @@ fn start(catalog: &mut Catalog, index: u64) -> CommandOutcome {
         .apply(index, CatalogCommand::StartMove { token: format!("token {index}"), shard, to, max_write_pause_ms: 500 })
 }
 
-fn set_empties_ephemeral(empties_ephemeral: bool) -> CatalogCommand {
-    let policy = RebalancePolicy { empties_ephemeral, ..RebalancePolicy::default() };
-    CatalogCommand::SetRebalancePolicy { policy, now_s: 0 }
-}
-
 #[test]
-fn ephemeral_collection_blocks_moves_unless_policy_empties_it() {
+fn move_includes_ephemeral_collection() {
     let mut catalog = catalog();
-    let CommandOutcome::Rejected(rejection) = start(&mut catalog, 7) else { panic!("the move was not rejected") };
-    let message = rejection.to_string();
-    assert!(
-        message.contains("collection scratch is ephemeral") && message.contains("--empties-ephemeral true"),
-        "{message}"
-    );
-    assert_eq!(catalog.check_shards_movable(), Some(rejection));
+    assert_eq!(start(&mut catalog, 7), CommandOutcome::MoveStarted { id: MoveId(7) });
 
-    catalog.apply(8, set_empties_ephemeral(true));
-    assert_eq!(catalog.check_shards_movable(), None);
-    assert_eq!(start(&mut catalog, 9), CommandOutcome::MoveStarted { id: MoveId(9) });
-    catalog.apply(10, set_empties_ephemeral(false));
-    let spec = catalog.move_spec(MoveId(9), GroupId(2)).unwrap();
-    let copied: Vec<&str> = spec.copied_collections().map(|collection| collection.name.as_str()).collect();
-    assert_eq!(
-        (copied, spec.collections.len()),
-        (vec!["memory_entries"], 2),
-        "the policy at the start of the move applies"
-    );
-}
-
-#[test]
-fn policy_change_does_not_let_existing_move_discard_entries() {
-    let mut catalog = testing::two_groups(&["w1", "w2"]);
-    assert_eq!(start(&mut catalog, 5), CommandOutcome::MoveStarted { id: MoveId(5) });
-    catalog.apply(6, set_empties_ephemeral(true));
-    assert!(matches!(catalog.apply(7, put_ephemeral("memory_entries")), CommandOutcome::CollectionPut { .. }));
-    let spec = catalog.move_spec(MoveId(5), GroupId(2)).unwrap();
-    assert_eq!(
-        spec.copied_collections().count(),
-        1,
-        "the move must fail on publishing the unlogged table instead of discarding it"
-    );
+    let spec = catalog.move_spec(MoveId(7), GroupId(2)).unwrap();
+    let copied: Vec<&str> = spec.collections.iter().map(|collection| collection.name.as_str()).collect();
+    assert_eq!(copied, ["memory_entries", "scratch"]);
 }
 
 #[test]

@@ -40,8 +40,7 @@ impl Catalog {
         let begin = CatalogCommand::BeginPlannedMove { run_began_at, move_index };
         // If the move will be skipped anyway, do not wait for its groups, which may never recover.
         let is_on_source = self.placements.get(&shard).is_some_and(|placement| placement.group == from);
-        let is_blocked = self.check_shards_movable().is_some()
-            || self.moves.values().any(|job| job.involves_shard(shard) && job.is_open());
+        let is_blocked = self.moves.values().any(|job| job.involves_shard(shard) && job.is_open());
         let is_target_unavailable = target.is_none_or(|group| group.state == GroupState::Draining);
         if !is_on_source || is_blocked || is_target_unavailable {
             return Some(begin);
@@ -229,7 +228,6 @@ fn skip_reason(rejection: &CommandRejection) -> MoveSkipReason {
         CommandRejection::MoveInProgress { .. } | CommandRejection::MoveCleanupPending { .. } => {
             MoveSkipReason::ConflictingMove
         }
-        CommandRejection::EphemeralCollection { .. } => MoveSkipReason::Ephemeral,
         CommandRejection::GroupDraining { .. } | CommandRejection::NoSuchGroup { .. } => {
             MoveSkipReason::TargetUnavailable
         }

@@ -48,9 +48,7 @@ export function rebalancePage({ root, signal }) {
     if (command !== 'cancel' || await confirmAction('Cancel this run?', text, 'Cancel run')) await send(command);
   }
 
-  async function apply({ plan_id, report }) {
-    const text = `The moved shards lose their entries in these ephemeral collections: ${report.empties.join(', ')}.`;
-    if (report.empties.length && !await confirmAction('Discard ephemeral entries?', text, 'Apply plan')) return;
+  async function apply({ plan_id }) {
     if (!await send('apply', { plan_id })) return;
     fill(planView);
     runView.focus();

@@ -226,17 +226,9 @@ fn wait_reason(app: &AppState, catalog: &Catalog, id: MoveId, job: &MoveJob) -> 
 
 /// Returns the total size of the tables that a job copies. Shards that have not been counted are
 /// omitted.
-fn copied_size(app: &AppState, catalog: &Catalog, job: &MoveJob, shards: &[MoveShard]) -> ShardSize {
-    let size_of = |shard: ShardId| {
-        if job.is_reshard() {
-            app.status_cache.shard_size(catalog, shard)
-        } else {
-            catalog.movable_shard_size(|collection| app.status_cache.size(Some(shard), collection))
-        }
-    };
-
+fn copied_size(app: &AppState, catalog: &Catalog, shards: &[MoveShard]) -> ShardSize {
     let mut total = ShardSize::default();
-    for size in shards.iter().filter_map(|shard| size_of(shard.shard)) {
+    for size in shards.iter().filter_map(|shard| app.status_cache.shard_size(catalog, shard.shard)) {
         total.rows += size.rows;
         total.bytes += size.bytes;
     }
@@ -274,7 +266,7 @@ pub(crate) fn move_info(app: &AppState, routing: &RoutingTable, id: MoveId, job:
     let targets: Vec<MoveShard> = job.targets.iter().map(|target| move_shard(target.shard, target.group)).collect();
 
     let has_moved = job.phase.has_switched();
-    let ShardSize { rows, bytes } = copied_size(app, catalog, job, if has_moved { &targets } else { &sources });
+    let ShardSize { rows, bytes } = copied_size(app, catalog, if has_moved { &targets } else { &sources });
     let rows_total = if has_moved { job.rows.unwrap_or(rows) } else { rows };
     let rows_done: u64 = target_reports.iter().filter_map(|report| report.rows).sum();
     let bytes_done: u64 = target_reports.iter().filter_map(|report| report.bytes).sum();

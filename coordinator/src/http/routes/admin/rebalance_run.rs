@@ -14,7 +14,7 @@ use atoll_core::routing::RoutingTable;
 use atoll_proto::MoveId;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::api::rebalance::{
-    ApplyPlanRequest, MoveSkipReason, RebalanceRunState, RebalanceStatus, RunMoveCounts, RunMoveInfo, RunMoveState,
+    ApplyPlanRequest, RebalanceRunState, RebalanceStatus, RunMoveCounts, RunMoveInfo, RunMoveState,
 };
 use atoll_proto::types::limits;
 use axum::extract::State;
@@ -167,15 +167,6 @@ fn count_moves(moves: &[RunMove]) -> RunMoveCounts {
     counts
 }
 
-/// Explains why a move was skipped: in full if a collection with `ephemeral` durability still
-/// blocks moves, and otherwise with the recorded reason.
-fn describe_skip(catalog: &Catalog, reason: MoveSkipReason) -> String {
-    match catalog.check_shards_movable().filter(|_| reason == MoveSkipReason::Ephemeral) {
-        Some(rejection) => rejection.to_string(),
-        None => reason.to_string(),
-    }
-}
-
 fn run_move_info(app: &AppState, routing: &RoutingTable, run_move: &RunMove) -> RunMoveInfo {
     let (state, id, error): (RunMoveState, Option<MoveId>, Option<String>) = match &run_move.status {
         RunMoveStatus::Waiting => (RunMoveState::Waiting, None, None),
@@ -183,7 +174,7 @@ fn run_move_info(app: &AppState, routing: &RoutingTable, run_move: &RunMove) -> 
         RunMoveStatus::Moved(id) => (RunMoveState::Moved, Some(*id), None),
         RunMoveStatus::Cancelled(id) => (RunMoveState::Cancelled, Some(*id), None),
         RunMoveStatus::Failed(id, error) => (RunMoveState::Failed, Some(*id), Some(error.clone())),
-        RunMoveStatus::Skipped(reason) => (RunMoveState::Skipped, None, Some(describe_skip(&routing.catalog, *reason))),
+        RunMoveStatus::Skipped(reason) => (RunMoveState::Skipped, None, Some(reason.to_string())),
         RunMoveStatus::DependencyFailed => {
             let error = "an earlier move that this one depends on did not complete; compute a new plan";
             (RunMoveState::Skipped, None, Some(error.to_owned()))

@@ -78,7 +78,7 @@ impl<'a> SourceTable<'a> {
         for source in spec.sources.iter().filter(|source| source.group == group) {
             let schema = source.schema();
             tables.push(Self { name: qualified(&schema, IDEMPOTENCY_TABLE), collection: None });
-            for collection in spec.copied_collections() {
+            for collection in &spec.collections {
                 tables.push(Self { name: qualified(&schema, collection.name.as_str()), collection: Some(collection) });
             }
         }

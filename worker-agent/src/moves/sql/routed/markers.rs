@@ -67,7 +67,7 @@ pub async fn start(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> 
 
 /// Checks that all tables of this group's sources record their writes and deletes.
 pub async fn check_change_tracking(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
-    let tables = source_tables(spec, spec.copied_collections());
+    let tables = source_tables(spec);
     let rows = session.query("check the change tracking", include_str!("untracked_tables.sql"), &[&tables]).await?;
     let untracked: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
     if untracked.is_empty() {

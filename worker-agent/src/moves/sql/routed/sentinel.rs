@@ -42,7 +42,7 @@ pub async fn drop_table(session: &PgSession, spec: &MoveSpec) -> Result<(), PgEr
 }
 
 fn is_needed(spec: &MoveSpec) -> bool {
-    spec.copied_collections().any(|collection| collection.settings.durability == Durability::Ephemeral)
+    spec.collections.iter().any(|collection| collection.settings.durability == Durability::Ephemeral)
 }
 
 fn sentinel_table(spec: &MoveSpec) -> String {

@@ -183,8 +183,7 @@ fn render_plan(plan: &RebalancePlan) -> String {
 
 /// Renders the lines above a plan's tables. Each line ends with a newline.
 fn render_summary(plan: &RebalancePlan) -> String {
-    let RebalanceReport { by, threshold, imbalance_before, imbalance_after, groups, moves, cost, empties, .. } =
-        &plan.report;
+    let RebalanceReport { by, threshold, imbalance_before, imbalance_after, groups, moves, cost, .. } = &plan.report;
     let by = measure_label(*by);
     let mut text = format!("plan          {} at catalog version {}, by {by}\n", plan.plan_id, plan.catalog_version);
 
@@ -206,11 +205,6 @@ fn render_summary(plan: &RebalancePlan) -> String {
         push_line(&mut text, format_args!("              writes to each shard pause once for {pause}"));
     }
 
-    if !empties.is_empty() {
-        let collections = empties.join(", ");
-        push_line(&mut text, format_args!("data loss     the moved shards lose their entries in {collections}"));
-    }
-
     text
 }
 
@@ -221,7 +215,6 @@ fn push_line(text: &mut String, line: Arguments<'_>) {
 fn summarize_moves(plan: &RebalancePlan) -> String {
     let report = &plan.report;
     match report.moves.len() as u64 {
-        0 if report.blocked_reason().is_some() => "none can start: see below".to_owned(),
         0 if report.groups.iter().all(|group| group.obstacle.is_none()) => "none needed".to_owned(),
         0 => "none would help: see below".to_owned(),
         moves => {
@@ -380,23 +373,6 @@ mod tests {
         plan.report.groups[0].obstacle = Some("it has only one shard".to_owned());
         let text = render_plan(&plan);
         assert!(text.contains("none would help") && text.contains("g1: it has only one shard"), "{text}");
-    }
-
-    #[test]
-    fn plan_reports_emptied_and_blocking_ephemeral_collections() {
-        let mut plan: RebalancePlan = serde_json::from_value(plan()).unwrap();
-        plan.report.empties = vec!["scratch".to_owned()];
-        assert!(
-            render_plan(&plan).contains("\ndata loss     the moved shards lose their entries in scratch\n"),
-            "{}",
-            render_plan(&plan)
-        );
-        plan.report.moves = Vec::new();
-        plan.report.empties = Vec::new();
-        (plan.report.stays[0].reason, plan.report.stays[0].detail) =
-            (StayReason::Ephemeral, "scratch is ephemeral".to_owned());
-        let text = render_plan(&plan);
-        assert!(text.contains("none can start") && text.contains("(3): scratch is ephemeral"), "{text}");
     }
 
     #[test]

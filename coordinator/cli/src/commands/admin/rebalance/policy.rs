@@ -17,8 +17,6 @@ Examples:
   atoll rebalance policy --disable  Disable the schedule
   atoll rebalance policy --enable --schedule '30 1 * * 1-5' --window-minutes 180
                                     Start moves on weekdays between 01:30 and 04:30 UTC
-  atoll rebalance policy --empties-ephemeral true
-                                    Let moves discard the entries of ephemeral collections
 
 Options that you omit keep their current values. The schedule is initially disabled, and --schedule
 does not enable it.
@@ -61,11 +59,6 @@ pub(crate) struct PolicyArgs {
     /// Remove the --window-minutes limit, so that each rebalance runs to completion.
     #[arg(long, conflicts_with = "window_minutes")]
     no_window: bool,
-    /// Allow moves to discard a shard's entries in ephemeral collections, whose unlogged tables
-    /// cannot be replicated. If false (the initial value), no shard can move while such a
-    /// collection exists, not even manually. Reference collections are exempt.
-    #[arg(long, value_name = "BOOL")]
-    empties_ephemeral: Option<bool>,
     /// Size in GiB above which plans and `atoll doctor` suggest resharding a shard. Initially 50.
     #[arg(long, value_name = "GIB", value_parser = clap::value_parser!(u32).range(1..))]
     max_shard_gib: Option<u32>,
@@ -99,7 +92,6 @@ impl PolicyArgs {
             max_parallel_moves,
             window_minutes,
             no_window,
-            empties_ephemeral,
             max_shard_gib,
         } = self;
 
@@ -110,7 +102,6 @@ impl PolicyArgs {
             schedule: schedule.unwrap_or(current.schedule),
             max_parallel_moves: max_parallel_moves.unwrap_or(current.max_parallel_moves),
             window_minutes: if no_window { None } else { window_minutes.or(current.window_minutes) },
-            empties_ephemeral: empties_ephemeral.unwrap_or(current.empties_ephemeral),
             max_shard_bytes: max_shard_gib.map_or(current.max_shard_bytes, gib_to_bytes),
         }
     }
@@ -118,16 +109,8 @@ impl PolicyArgs {
 
 fn render_policy(info: &RebalancePolicyInfo) -> String {
     let RebalancePolicyInfo { policy, next_at } = info;
-    let RebalancePolicy {
-        enabled,
-        by,
-        threshold,
-        schedule,
-        max_parallel_moves,
-        window_minutes,
-        empties_ephemeral,
-        max_shard_bytes,
-    } = policy;
+    let RebalancePolicy { enabled, by, threshold, schedule, max_parallel_moves, window_minutes, max_shard_bytes } =
+        policy;
 
     let by = measure_label(*by);
     let size_limit = format_bytes(*max_shard_bytes);
@@ -144,19 +127,13 @@ fn render_policy(info: &RebalancePolicyInfo) -> String {
         }
         None => "none: each rebalance runs to completion".to_owned(),
     };
-    let ephemeral = if *empties_ephemeral {
-        "moves discard the shard's entries in ephemeral collections"
-    } else {
-        "no shard can move while an ephemeral collection exists"
-    };
 
     format!(
         "schedule      {schedule} (UTC), {next}\n\
          window        {window}\n\
          balance by    {by}, to within {:.0} % of the mean\n\
          moves         {max_parallel_moves} at a time\n\
-         shard size    resharding is suggested above {size_limit}\n\
-         ephemeral     {ephemeral}",
+         shard size    resharding is suggested above {size_limit}",
         threshold * 100.0
     )
 }
@@ -186,10 +163,7 @@ mod tests {
         assert_eq!(updated, RebalancePolicy { schedule, by: BalanceBy::Count, ..current.clone() });
         let off = args(&["--disable", "--no-window"]).apply_to(current.clone());
         assert_eq!(off, RebalancePolicy { enabled: false, window_minutes: None, ..current });
-        assert!(args(&["--enable"]).apply_to(off.clone()).enabled);
-        let emptying = args(&["--empties-ephemeral", "true"]).apply_to(off);
-        assert!(emptying.empties_ephemeral && args(&[]).apply_to(emptying.clone()) == emptying);
-        assert!(!args(&["--empties-ephemeral", "false"]).apply_to(emptying).empties_ephemeral);
+        assert!(args(&["--enable"]).apply_to(off).enabled);
     }
 
     #[test]

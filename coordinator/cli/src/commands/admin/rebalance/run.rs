@@ -73,8 +73,7 @@ impl ApplyArgs {
                 let response = plan.request_plan(client).await?;
                 let plan: RebalancePlan = response.json()?;
                 if plan.report.moves.is_empty() {
-                    output.print_response(&response, |plan: RebalancePlan| render_plan(&plan))?;
-                    return ensure_not_blocked(&plan);
+                    return output.print_response(&response, |plan: RebalancePlan| render_plan(&plan));
                 }
 
                 if !output.json {
@@ -163,7 +162,6 @@ pub(crate) async fn drain_group(
         }
 
         if plan.report.moves.is_empty() {
-            ensure_not_blocked(&plan)?;
             if !has_incoming {
                 return Ok(());
             }
@@ -204,15 +202,6 @@ pub(super) async fn show_status(wait: bool, client: &Client, output: &CliOutput)
 pub(super) async fn control_run(action: &str, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     let response = client.post(&format!("/v1/admin/rebalance/{action}"), &serde_json::json!({})).await?;
     output.print_response(&response, |status: RebalanceStatus| summary_line(&status))
-}
-
-/// Returns an error if the plan needs moves that an ephemeral collection blocks. Such a collection
-/// uses unlogged tables, so a move would lose its entries.
-fn ensure_not_blocked(plan: &RebalancePlan) -> Result<(), CommandError> {
-    match plan.report.blocked_reason() {
-        Some(reason) => Err(CommandError::Failed(reason.to_owned())),
-        None => Ok(()),
-    }
 }
 
 async fn watch_and_report(client: &Client, output: &CliOutput) -> Result<(), CommandError> {
