@@ -6,7 +6,7 @@ use crate::fairness::memory::MemoryError;
 use crate::postgres::pool::ShardError;
 use atoll_proto::CollectionName;
 use atoll_proto::api::explain::FallbackReason;
-use atoll_proto::api::problem::{FieldError, Problem, ProblemCode, ShardFailure};
+use atoll_proto::api::problem::{FailureReason, FieldError, Problem, ProblemCode, ShardFailure};
 use atoll_proto::types::quota::QuotaLimit;
 use std::fmt::Display;
 use tokio::time::error::Elapsed;
@@ -304,13 +304,12 @@ fn partial_write_problem(detail: String, failures: &[ShardFailure]) -> Problem {
 }
 
 /// Builds the problem for failed shards, choosing its code from `cause` and the failures' reasons.
-/// The reason `fenced` means that a move is blocking the shard while it switches groups.
 fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -> Problem {
-    let all_reasons_in = |reasons: &[&str]| {
-        !failures.is_empty() && failures.iter().all(|failure| reasons.contains(&failure.reason.as_str()))
+    let all_reasons_in = |reasons: &[FailureReason]| {
+        !failures.is_empty() && failures.iter().all(|failure| reasons.contains(&failure.reason))
     };
-    let all_reasons_are = |reason: &str| all_reasons_in(&[reason]);
-    let any_reason_is = |reason: &str| failures.iter().any(|failure| failure.reason == reason);
+    let all_reasons_are = |reason: FailureReason| all_reasons_in(&[reason]);
+    let any_reason_is = |reason: FailureReason| failures.iter().any(|failure| failure.reason == reason);
 
     let summary = match total {
         // A multi-shard read also has a total of 1, because it stops at the first failure.
@@ -322,7 +321,9 @@ fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -
         Problem::new(ProblemCode::Internal, "a shard failed to execute the request; search the log for the request ID")
     } else if let ShardError::Memory(error) = cause {
         memory_problem(*error)
-    } else if any_reason_is("overloaded") && all_reasons_in(&["overloaded", "deadline"]) {
+    } else if any_reason_is(FailureReason::Overloaded)
+        && all_reasons_in(&[FailureReason::Overloaded, FailureReason::Deadline])
+    {
         Problem::new(ProblemCode::Overloaded, format!("{summary}: too many requests are queued for their workers"))
     } else if cause.is_connection_limit() {
         let reason = "a worker's PostgreSQL has no free connection (too_many_connections); see atoll doctor";
@@ -336,12 +337,12 @@ fn shards_problem(failures: &[ShardFailure], total: usize, cause: &ShardError) -
     } else if let ShardError::IndexUnavailable { .. } = cause {
         let advice = "retry, or raise X-Timeout-Ms; `atoll status` shows the state of the indexes";
         Problem::new(ProblemCode::ShardUnavailable, format!("{summary}: {cause}; {advice}"))
-    } else if all_reasons_are("fenced") {
+    } else if all_reasons_are(FailureReason::Fenced) {
         Problem::new(
             ProblemCode::WriteFenced,
             format!("{summary}: a move to another group is in its cutover; retry shortly"),
         )
-    } else if all_reasons_are("deadline") && failures.len() == total {
+    } else if all_reasons_are(FailureReason::Deadline) && failures.len() == total {
         Problem::new(
             ProblemCode::DeadlineExceeded,
             format!("{summary} before the deadline; raise it with X-Timeout-Ms"),
@@ -377,11 +378,12 @@ pub(crate) fn abbreviate_error(error: &impl Display, head_chars: usize, tail_cha
 mod tests {
     use super::*;
     use atoll_proto::ShardId;
+    use atoll_proto::api::problem::FailureReason::{Deadline, Overloaded, Unavailable};
 
     /// Returns the problem code of a search over 3 shards with these failure reasons.
-    fn problem_code(reasons: &[&str]) -> ProblemCode {
+    fn problem_code(reasons: &[FailureReason]) -> ProblemCode {
         let failure =
-            |reason: &&str| ShardFailure { shard: ShardId(1), group: "g".to_owned(), reason: (*reason).to_owned() };
+            |reason: &FailureReason| ShardFailure { shard: ShardId(1), group: "g".to_owned(), reason: *reason };
         let cause = Box::new(ShardError::Overloaded { worker: "w".to_owned() });
         RequestError::ShardsFailed { failures: reasons.iter().map(failure).collect(), total: 3, cause }
             .to_problem()
@@ -390,15 +392,15 @@ mod tests {
 
     #[test]
     fn overload_is_distinguished_from_unavailable_workers() {
-        assert_eq!(problem_code(&["overloaded"]), ProblemCode::Overloaded);
+        assert_eq!(problem_code(&[Overloaded]), ProblemCode::Overloaded);
         assert_eq!(
-            problem_code(&["deadline", "overloaded", "deadline"]),
+            problem_code(&[Deadline, Overloaded, Deadline]),
             ProblemCode::Overloaded,
             "queueing used up the deadline"
         );
-        assert_eq!(problem_code(&["overloaded", "unavailable"]), ProblemCode::ShardUnavailable);
-        assert_eq!(problem_code(&["deadline", "deadline", "deadline"]), ProblemCode::DeadlineExceeded);
-        assert_eq!(problem_code(&["deadline"]), ProblemCode::ShardUnavailable, "the other shards responded in time");
+        assert_eq!(problem_code(&[Overloaded, Unavailable]), ProblemCode::ShardUnavailable);
+        assert_eq!(problem_code(&[Deadline, Deadline, Deadline]), ProblemCode::DeadlineExceeded);
+        assert_eq!(problem_code(&[Deadline]), ProblemCode::ShardUnavailable, "the other shards responded in time");
         assert_eq!(problem_code(&[]), ProblemCode::ShardUnavailable);
     }
 }

@@ -332,11 +332,7 @@ impl ShardTarget {
 
     /// Describes this shard's failure for a response.
     pub fn failure(&self, error: &ShardError) -> ShardFailure {
-        ShardFailure {
-            shard: self.route.shard,
-            group: self.route.group_name.to_string(),
-            reason: error.reason().to_owned(),
-        }
+        ShardFailure { shard: self.route.shard, group: self.route.group_name.to_string(), reason: error.reason() }
     }
 
     /// Converts a shard error into the error of a single-shard read.

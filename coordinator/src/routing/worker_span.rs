@@ -38,7 +38,7 @@ pub(crate) fn for_server(operation: &'static str, target: &ShardTarget) -> Worke
 
 impl ErrorType for ShardError {
     fn error_type(&self) -> &'static str {
-        self.reason()
+        self.reason().as_str()
     }
 }
 

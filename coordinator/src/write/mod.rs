@@ -206,10 +206,10 @@ mod tests {
     use super::*;
     use crate::postgres::pool::ShardError;
     use atoll_proto::ShardId;
-    use atoll_proto::api::problem::{ProblemCode, ShardFailure};
+    use atoll_proto::api::problem::{FailureReason, ProblemCode, ShardFailure};
 
     fn unavailable(shard: u32) -> RequestError {
-        let failure = ShardFailure { shard: ShardId(shard), group: "g".to_owned(), reason: "overloaded".to_owned() };
+        let failure = ShardFailure { shard: ShardId(shard), group: "g".to_owned(), reason: FailureReason::Overloaded };
         let cause = Box::new(ShardError::Overloaded { worker: "w".to_owned() });
         RequestError::ShardsFailed { failures: vec![failure], total: 1, cause }
     }

@@ -246,7 +246,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::postgres::pool::ShardError;
-    use atoll_proto::api::problem::{ProblemCode, ShardFailure};
+    use atoll_proto::api::problem::{FailureReason, ProblemCode, ShardFailure};
 
     fn total(results: Vec<Result<Vec<u64>, RequestError>>) -> Result<u64, RequestError> {
         let part = |values| PartResult { units: Vec::new().into(), values, is_replayed: false };
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn partial_delete_is_not_reported_as_rejected() {
-        let failure = || ShardFailure { shard: ShardId(1), group: "g".to_owned(), reason: "overloaded".to_owned() };
+        let failure = || ShardFailure { shard: ShardId(1), group: "g".to_owned(), reason: FailureReason::Overloaded };
         let cause = || Box::new(ShardError::Overloaded { worker: "w".to_owned() });
         let rejected = || RequestError::ShardsFailed { failures: vec![failure()], total: 1, cause: cause() };
         assert_eq!(total(vec![Err(rejected())]).unwrap_err().to_problem().code, ProblemCode::Overloaded);

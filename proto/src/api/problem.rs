@@ -195,9 +195,53 @@ pub struct ShardFailure {
     pub shard: crate::ShardId,
     /// The group that owns the shard.
     pub group: String,
-    /// The cause: `unavailable`, `deadline`, `overloaded`, `index_unavailable`, `stale` (the table
-    /// is not where it was expected), `fenced` (a move is blocking the shard) or `internal`.
-    pub reason: String,
+    /// The cause of the failure.
+    pub reason: FailureReason,
+}
+
+/// The cause of a shard's failure. `stale` means that the table is not where it was expected, and
+/// `fenced` that a move is blocking the shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum FailureReason {
+    /// The worker is unreachable, or cannot serve the request at the moment.
+    Unavailable,
+    /// The shard did not respond before the deadline.
+    Deadline,
+    /// Too many requests are waiting for the worker, or the coordinator lacks memory for the rows.
+    Overloaded,
+    /// An index could not serve the search, and an exact scan did not finish in time.
+    IndexUnavailable,
+    /// The table is not where it was expected.
+    Stale,
+    /// A move is blocking the shard while it switches groups.
+    Fenced,
+    /// An unexpected error occurred.
+    // Unknown reasons parse as this one, so that responses of other versions are readable.
+    #[serde(other)]
+    Internal,
+}
+
+impl FailureReason {
+    /// Returns the reason as it appears in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Unavailable => "unavailable",
+            Self::Deadline => "deadline",
+            Self::Overloaded => "overloaded",
+            Self::IndexUnavailable => "index_unavailable",
+            Self::Stale => "stale",
+            Self::Fenced => "fenced",
+            Self::Internal => "internal",
+        }
+    }
+}
+
+impl fmt::Display for FailureReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
 }
 
 impl Problem {
@@ -248,5 +292,19 @@ mod tests {
             assert_eq!(serde_json::to_value(code).unwrap(), code.as_str());
             assert!((400..=599).contains(&code.status()));
         }
+    }
+
+    #[test]
+    fn failure_reasons_match_their_json_form() {
+        for text in ["unavailable", "deadline", "overloaded", "index_unavailable", "stale", "fenced", "internal"] {
+            let reason: FailureReason = serde_json::from_value(text.into()).unwrap();
+            assert_eq!(reason.as_str(), text);
+        }
+    }
+
+    #[test]
+    fn unknown_failure_reason_parses_as_internal() {
+        let reason: FailureReason = serde_json::from_str(r#""unknown""#).unwrap();
+        assert_eq!(reason, FailureReason::Internal);
     }
 }

@@ -4,7 +4,7 @@ use super::{CliOutput, print_stderr};
 use atoll_client::{ApiError, BuildError, Client, Error as RequestError};
 use atoll_common::{TlsDiagnosis, TlsError, TlsRemedy};
 use atoll_coordinator::server::ServeError;
-use atoll_proto::api::problem::ProblemCode;
+use atoll_proto::api::problem::{FailureReason, ProblemCode};
 use atoll_proto::error_chain;
 use std::error::Error;
 use std::io;
@@ -225,7 +225,9 @@ fn problem_next_step(problem: &ApiError) -> Option<&'static str> {
             "connect to the leader (atoll coordinator list); if there is none, check that a majority of \
                  coordinators is running: atoll doctor",
         ),
-        Some(ProblemCode::ShardUnavailable) if problem.failures.iter().any(|failure| failure.reason == "deadline") => {
+        Some(ProblemCode::ShardUnavailable)
+            if problem.failures.iter().any(|failure| failure.reason == FailureReason::Deadline) =>
+        {
             Some("increase the timeout: --timeout-ms 10000; if that does not help, check the cluster: atoll doctor")
         }
         Some(ProblemCode::ShardUnavailable | ProblemCode::NotEnoughReplicas) => Some("check the cluster: atoll doctor"),
@@ -261,14 +263,19 @@ mod tests {
 
     #[test]
     fn shard_deadline_suggests_a_longer_timeout() {
-        let error_for = |reason: &str| {
-            let failure = ShardFailure { shard: ShardId(1), group: "g1".to_owned(), reason: reason.to_owned() };
+        let error_for = |reason: FailureReason| {
+            let failure = ShardFailure { shard: ShardId(1), group: "g1".to_owned(), reason };
             let mut problem = Problem::new(ProblemCode::ShardUnavailable, "1 of 3 shards failed to respond");
             problem.failures.push(failure);
             to_command_error(&problem)
         };
-        assert!(error_for("deadline").next_step().unwrap().starts_with("increase the timeout: --timeout-ms 10000; "));
-        assert_eq!(error_for("unavailable").next_step(), Some("check the cluster: atoll doctor"));
+        assert!(
+            error_for(FailureReason::Deadline)
+                .next_step()
+                .unwrap()
+                .starts_with("increase the timeout: --timeout-ms 10000; ")
+        );
+        assert_eq!(error_for(FailureReason::Unavailable).next_step(), Some("check the cluster: atoll doctor"));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use super::manager::ConnectError;
 use crate::fairness::memory::MemoryError;
 use atoll_proto::api::explain::FallbackReason;
+use atoll_proto::api::problem::FailureReason;
 use std::sync::Arc;
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
@@ -158,20 +159,20 @@ impl ShardError {
     }
 
     /// Returns the reason that an API response reports in `failures`.
-    pub fn reason(&self) -> &'static str {
+    pub fn reason(&self) -> FailureReason {
         match self {
             Self::Unreachable { .. }
             | Self::ConnectionLost { .. }
             | Self::InDoubt { .. }
             | Self::Superseded { .. }
             | Self::PermissionDenied { .. }
-            | Self::Conflict { .. } => "unavailable",
-            Self::DeadlineExceeded { .. } | Self::StatementTimeout { .. } => "deadline",
-            Self::Overloaded { .. } | Self::Memory(_) => "overloaded",
-            Self::Stale { .. } | Self::StaleBatch { .. } => "stale",
-            Self::IndexUnavailable { .. } => "index_unavailable",
-            Self::Fenced { .. } => "fenced",
-            Self::Rejected { .. } | Self::MalformedRow { .. } => "internal",
+            | Self::Conflict { .. } => FailureReason::Unavailable,
+            Self::DeadlineExceeded { .. } | Self::StatementTimeout { .. } => FailureReason::Deadline,
+            Self::Overloaded { .. } | Self::Memory(_) => FailureReason::Overloaded,
+            Self::Stale { .. } | Self::StaleBatch { .. } => FailureReason::Stale,
+            Self::IndexUnavailable { .. } => FailureReason::IndexUnavailable,
+            Self::Fenced { .. } => FailureReason::Fenced,
+            Self::Rejected { .. } | Self::MalformedRow { .. } => FailureReason::Internal,
         }
     }
 
