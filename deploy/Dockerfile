@@ -23,6 +23,8 @@ COPY coordinator/Cargo.toml /coordinator/
 COPY coordinator/cli/Cargo.toml /coordinator/cli/
 COPY coordinator/core/Cargo.toml /coordinator/core/
 COPY coordinator/core/benches /coordinator/core/benches
+COPY coordinator/fairness/Cargo.toml /coordinator/fairness/
+COPY coordinator/postgres/Cargo.toml /coordinator/postgres/
 COPY coordinator/raft/Cargo.toml /coordinator/raft/
 COPY worker-agent/Cargo.toml /worker-agent/
 COPY worker-agent/index/Cargo.toml /worker-agent/index/
@@ -46,7 +48,7 @@ WORKDIR /src
 # Build the dependencies against stub crates first, so that a source change does not recompile them.
 COPY --from=manifests / .
 RUN for crate in proto common text clients/rust coordinator coordinator/cli coordinator/core \
-        coordinator/raft worker-agent worker-agent/index bench tests; do \
+        coordinator/fairness coordinator/postgres coordinator/raft worker-agent worker-agent/index bench tests; do \
         mkdir -p "$crate/src" \
             && echo '//! Stub.' > "$crate/src/lib.rs" \
             && printf '//! Stub.\nfn main() {}\n' > "$crate/src/main.rs" || exit 1; \

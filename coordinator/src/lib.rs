@@ -7,7 +7,8 @@
 //! request, and the Raft leader also drives schema changes, shard moves and failovers.
 //!
 //! This crate does the I/O. The decision logic is in `atoll-core`, the catalog's replication is in
-//! `atoll-raft`, and the `atoll` binary is in `coordinator/cli`. See
+//! `atoll-raft`, the connection pools and SQL are in `atoll-postgres`, each API key's limits are in
+//! `atoll-fairness`, and the `atoll` binary is in `coordinator/cli`. See
 //! `docs/explanation/architecture.md` for the design.
 //!
 //! # Layers
@@ -22,11 +23,9 @@
 //! 6. [`cache`], [`embedding`]: the search result cache; the client that turns text into vectors.
 //! 7. [`routing`]: validates requests, maps them to shards, and retries across moves and failovers.
 //! 8. [`agents`]: the agent client and status cache.
-//! 9. [`postgres::sql`]: the SQL statements.
-//! 10. [`postgres::pool`]: connections, pipelining and lock waits.
-//! 11. [`consistency`], [`auth`], [`fairness`], `traces`: tracks writes and LSNs to detect stale
-//!     cached results; API keys; each key's share of limited resources; distributed tracing.
-//! 12. [`config`], [`telemetry`]: settings and credentials; metrics.
+//! 9. [`consistency`], [`auth`], `traces`: tracks writes and LSNs to detect stale cached results;
+//!    API keys; distributed tracing.
+//! 10. [`config`], [`telemetry`]: settings and credentials; metrics.
 //!
 //! # Example
 //!
@@ -52,9 +51,7 @@ pub mod config;
 pub mod consistency;
 pub mod control;
 pub mod embedding;
-pub mod fairness;
 pub mod http;
-pub mod postgres;
 pub mod read;
 pub mod recall;
 pub mod routing;

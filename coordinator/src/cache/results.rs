@@ -21,13 +21,13 @@
 use crate::cache::shared::{CacheKey, MAX_VALUE_BYTES, SharedCache};
 use crate::config::CacheSettings;
 use crate::consistency::FreshnessTracker;
-use crate::fairness::MemorySize;
-use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::{Metrics, millis_since};
 use atoll_core::consistency::{CacheValidator, ClockReading, CounterSet, SessionToken, VisibleLsns};
+use atoll_fairness::MemorySize;
+use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::Vector;
 use atoll_proto::api::search::{CacheOutcome, CachePolicy, Consistency, SearchProfile, SearchResponse, SearchTimings};
 use moka::sync::Cache;

@@ -4,11 +4,11 @@
 use super::endpoint::Endpoint;
 use super::error::EmbedError;
 use crate::config::{ConfigError, EmbedderSettings};
-use crate::fairness::{FairSemaphore, Permit};
 use crate::routing::vectors;
 use crate::telemetry::Metrics;
 use atoll_common::backoff::Backoff;
 use atoll_common::{Reloadable, log_reload};
+use atoll_fairness::{FairSemaphore, Permit};
 use atoll_proto::{CollectionSettings, Vector, error_chain};
 use futures::{StreamExt, TryStreamExt, stream};
 use http::StatusCode;

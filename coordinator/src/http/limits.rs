@@ -2,9 +2,9 @@
 
 use super::problem::{ApiError, ApiResult};
 use crate::config::RequestLimits;
-use crate::fairness::memory::MemoryBudget;
-use crate::fairness::{QuotaPermit, RateLimiters, SharedQuota};
 use crate::telemetry::Metrics;
+use atoll_fairness::memory::MemoryBudget;
+use atoll_fairness::{QuotaPermit, RateLimiters, SharedQuota};
 use atoll_proto::api::api_key::RateLimit;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use std::sync::Arc;

@@ -3,8 +3,8 @@
 //! cannot mistake it for a complete one.
 
 use super::response_body::{OverBudget, with_guard};
-use crate::fairness::memory::{MemoryError, Reservation};
-use crate::fairness::{STREAM_CHANNEL_BYTES, STREAM_CHANNEL_ITEMS, send_sized};
+use atoll_fairness::memory::{MemoryError, Reservation};
+use atoll_fairness::{STREAM_CHANNEL_BYTES, STREAM_CHANNEL_ITEMS, send_sized};
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};

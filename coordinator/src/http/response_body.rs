@@ -1,8 +1,8 @@
 //! Response bodies that count against the memory budget until the client has received them.
 
-use crate::fairness::memory::{self, MemoryError, Reservation};
 use crate::http::problem::{ApiError, ApiResult, status_code};
 use crate::routing::error::RequestError;
+use atoll_fairness::memory::{self, MemoryError, Reservation};
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, StatusCode, header};
@@ -172,8 +172,8 @@ impl io::Write for ChunkWriter {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::fairness::memory::MemoryBudget;
     use atoll_core::fairness::Claimant;
+    use atoll_fairness::memory::MemoryBudget;
 
     #[tokio::test]
     async fn response_counts_against_the_budget_until_it_is_read() {

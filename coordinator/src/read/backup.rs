@@ -10,15 +10,15 @@
 
 use super::EntryReader;
 use super::export::ReadStream;
-use crate::fairness::STREAM_CHANNEL_ITEMS;
-use crate::postgres::pool::ShardError;
-use crate::postgres::sql::snapshot::BackupSnapshot;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, ShardTarget};
 use crate::routing::worker_span;
 use crate::traces;
 use atoll_core::catalog::Catalog;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
+use atoll_fairness::STREAM_CHANNEL_ITEMS;
+use atoll_postgres::pool::ShardError;
+use atoll_postgres::sql::snapshot::BackupSnapshot;
 use atoll_proto::api::backup::{
     BACKUP_FORMAT_VERSION, BackupCollection, BackupControlLine, BackupHeader, BackupTrailer,
 };

@@ -1,7 +1,7 @@
 //! Pagination cursors. A cursor encodes the position at which a page ended. It is signed with
 //! HMAC-SHA-256, so that forged cursors and cursors of another listing are rejected.
 
-use crate::postgres::sql::list::PageCursor;
+use atoll_postgres::sql::list::PageCursor;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, KeyInit, Mac};
@@ -68,7 +68,7 @@ fn mac(secret: &str, list_id: &str, body: &[u8]) -> Hmac<Sha256> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::sql::list::SortValue;
+    use atoll_postgres::sql::list::SortValue;
 
     fn signer_with(secrets: &'static [&str]) -> CursorSigner {
         CursorSigner::new(|| secrets.iter().map(ToString::to_string).collect())

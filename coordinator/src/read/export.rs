@@ -5,9 +5,6 @@
 //! skips the rows that belonged to a finished shard, so each row is sent once.
 
 use super::EntryReader;
-use crate::fairness::{self, STREAM_CHANNEL_ITEMS};
-use crate::postgres::pool::{ShardError, WorkerPools};
-use crate::postgres::sql::export;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, RoutingWatch, ShardTarget, retry_across_move};
 use crate::routing::worker_span;
@@ -15,6 +12,9 @@ use crate::traces;
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_core::routing::{RoutingTable, ShardRoute};
+use atoll_fairness::STREAM_CHANNEL_ITEMS;
+use atoll_postgres::pool::{ShardError, WorkerPools};
+use atoll_postgres::sql::export;
 use atoll_proto::api::entry::Entry;
 use atoll_proto::types::shard_map::ShardMap;
 use atoll_proto::{CatalogVersion, CollectionName, Namespace, ShardId};
@@ -82,7 +82,7 @@ impl EntryReader {
             sender,
         };
 
-        let producer = tokio::spawn(traces::inherit(fairness::inherit(async move {
+        let producer = tokio::spawn(traces::inherit(atoll_fairness::inherit(async move {
             if let Err(error) = task.run().await {
                 // Sending fails only if the client is gone.
                 let _ = task.sender.send(Err(error)).await;

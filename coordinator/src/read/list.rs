@@ -1,17 +1,17 @@
 //! Lists and counts the entries of one or more namespaces.
 
 use super::{EntryReader, ReadOptions};
-use crate::fairness::MemorySize;
-use crate::fairness::memory::Reservation;
-use crate::postgres::sql::knn::SearchScope;
-use crate::postgres::sql::list::{ListOrder, ListedEntry, PageQuery, SortField};
-use crate::postgres::sql::{list, read};
 use crate::routing::error::RequestError;
 use crate::routing::layout::{read_in_one_layout, split_scope_by_shard};
 use crate::routing::namespace_selection;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use crate::traces;
 use atoll_core::filter;
+use atoll_fairness::MemorySize;
+use atoll_fairness::memory::Reservation;
+use atoll_postgres::sql::knn::SearchScope;
+use atoll_postgres::sql::list::{ListOrder, ListedEntry, PageQuery, SortField};
+use atoll_postgres::sql::{list, read};
 use atoll_proto::api::entry::{CountEntriesRequest, EntryPage, ListEntriesRequest};
 use atoll_proto::api::filter::Filter;
 use atoll_proto::types::limits;

@@ -1,13 +1,13 @@
 //! Lists a collection's namespaces across all shards.
 
 use super::{EntryReader, ReadOptions};
-use crate::postgres::sql::list::PageCursor;
-use crate::postgres::sql::read;
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use crate::traces;
 use atoll_core::routing::grants::AccessScope;
+use atoll_postgres::sql::list::PageCursor;
+use atoll_postgres::sql::read;
 use atoll_proto::api::entry::NamespacePage;
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace};

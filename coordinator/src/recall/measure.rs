@@ -3,14 +3,14 @@
 
 use super::RecallMonitor;
 use super::probe::ProbeResult;
-use crate::fairness::memory::Reservation;
-use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::millis_since;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
+use atoll_fairness::memory::Reservation;
+use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::api::problem::FieldError;
 use atoll_proto::api::recall::{ProfileRecall, RecallRequest, RecallResponse, RecallScope};

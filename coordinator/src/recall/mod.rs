@@ -11,8 +11,6 @@ mod recent;
 mod recheck;
 mod sample;
 
-use crate::fairness::FairSemaphore;
-use crate::postgres::pool::WorkerPools;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, RoutingWatch};
 use crate::search::{PlannerStatistics, Searcher};
@@ -20,6 +18,8 @@ use crate::telemetry::Metrics;
 use atoll_core::diagnostics::RecallShortfall;
 use atoll_core::routing::RoutingTable;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
+use atoll_fairness::FairSemaphore;
+use atoll_postgres::pool::WorkerPools;
 use atoll_proto::CollectionName;
 use atoll_proto::api::recall::RecallEstimateList;
 use atoll_proto::api::search::SearchProfile;

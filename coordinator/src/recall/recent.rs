@@ -1,8 +1,8 @@
 //! Keeps a sample of recent query vectors for recall measurement. Real queries can have a much
 //! lower recall than stored vectors used as queries.
 
-use crate::postgres::sql::knn::SearchScope;
 use crate::routing::scope::CollectionScope;
+use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::{CollectionId, Vector};
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};

@@ -1,11 +1,11 @@
 //! Samples stored entries across shards, to use their vectors as queries for recall measurement.
 
 use super::RecallMonitor;
-use crate::postgres::sql::knn::SearchScope;
-use crate::postgres::sql::sample::entries::{EntrySampleSpec, SampledEntry, sample_entries};
 use crate::routing::error::RequestError;
 use crate::routing::layout::split_scope_by_shard;
 use crate::routing::scope::{CollectionScope, ShardTarget, read_with_retry};
+use atoll_postgres::sql::knn::SearchScope;
+use atoll_postgres::sql::sample::entries::{EntrySampleSpec, SampledEntry, sample_entries};
 use atoll_proto::Namespace;
 use futures::{StreamExt, TryStreamExt, stream};
 use rand::distr::Distribution;

@@ -2,8 +2,8 @@
 //! documents (RFC 9457). A 5xx document never contains SQL, PostgreSQL messages or host names:
 //! those go only to the log. It may name groups and workers.
 
-use crate::fairness::memory::MemoryError;
-use crate::postgres::pool::ShardError;
+use atoll_fairness::memory::MemoryError;
+use atoll_postgres::pool::ShardError;
 use atoll_proto::CollectionName;
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::api::problem::{FailureReason, FieldError, Problem, ProblemCode, ShardFailure};

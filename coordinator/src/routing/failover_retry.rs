@@ -8,10 +8,10 @@
 //! If a group stays unreachable for longer than the timeout, its requests fail fast until one
 //! succeeds, like a circuit breaker. They would otherwise occupy the slots of other requests.
 
-use crate::fairness::{QuotaPermit, SharedQuota};
-use crate::postgres::pool::{ShardError, WorkerPools};
 use crate::routing::scope::{RoutingWatch, ShardTarget, read_with_retry};
 use atoll_core::routing::RoutingTable;
+use atoll_fairness::{QuotaPermit, SharedQuota};
+use atoll_postgres::pool::{ShardError, WorkerPools};
 use atoll_proto::internal::replication::GroupPhase;
 use atoll_proto::{Generation, GroupId};
 use parking_lot::Mutex;

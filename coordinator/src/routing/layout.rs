@@ -3,11 +3,11 @@
 //! A *layout* is the assignment of rows to shards. Results from two layouts must not be combined,
 //! because they could overlap or leave gaps. See `docs/explanation/resharding.md`.
 
-use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, RoutingWatch};
 use atoll_core::routing::ShardRoute;
 use atoll_core::routing::grants::AccessScope;
+use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::{Namespace, ShardId};
 use std::collections::BTreeMap;
 use tokio::time::Instant;

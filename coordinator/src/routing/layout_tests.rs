@@ -2,10 +2,10 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::postgres::pool::ShardError;
 use atoll_core::catalog::{ReshardedShard, testing};
 use atoll_core::routing::RoutingTable;
 use atoll_core::routing::grants::NamespaceGrant;
+use atoll_postgres::pool::ShardError;
 use atoll_proto::CatalogVersion;
 use atoll_proto::types::shard_map::ShardRange;
 use std::cell::Cell;

@@ -1,6 +1,6 @@
 //! Validates the fields with which a search, a list or a count selects namespaces.
 
-use crate::postgres::sql::knn::SearchScope;
+use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::Namespace;
 use atoll_proto::api::problem::FieldError;
 use atoll_proto::types::limits::{MAX_NAMESPACE_BYTES, MAX_SEARCH_NAMESPACES};

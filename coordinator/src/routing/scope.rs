@@ -9,14 +9,14 @@
 //! *fences* the old tables, so that statements block or find them missing (`ShardError::Stale`). A
 //! *reference* collection is not sharded: every group has a full copy.
 
-use crate::postgres::pool::{ShardError, WorkerPool, WorkerPools};
-use crate::postgres::sql::ShardTable;
-use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use atoll_core::catalog::Collection;
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_core::routing::{RoutingTable, ShardRoute, WorkerRoute};
+use atoll_postgres::pool::{ShardError, WorkerPool, WorkerPools};
+use atoll_postgres::sql::ShardTable;
+use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::api::moves::MAX_WRITE_PAUSE_MS_RANGE;
 use atoll_proto::api::problem::ShardFailure;
@@ -461,9 +461,9 @@ fn is_retryable_read(error: &ShardError) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::postgres::pool::PoolSettings;
     use atoll_common::PostgresTls;
     use atoll_core::catalog::testing;
+    use atoll_postgres::pool::PoolSettings;
 
     /// Returns a routing table with one collection that has these settings.
     fn routing_table((distribution, dimensions): (Distribution, Option<u32>)) -> Arc<RoutingTable> {

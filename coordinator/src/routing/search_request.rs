@@ -1,6 +1,5 @@
 //! Validates and authorizes a search request against its collection.
 
-use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use crate::routing::scope::CollectionScope;
 use crate::routing::{namespace_selection, vectors};
@@ -9,6 +8,7 @@ use atoll_core::search::bm25::KeywordSearch;
 use atoll_core::search::grouping::GroupBy;
 use atoll_core::search::merge::MergeLimits;
 use atoll_core::search::params::{SearchParams, resolve_profile};
+use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::api::entry::{EntryId, IncludeField};
 use atoll_proto::api::problem::FieldError;
 use atoll_proto::api::search::{CachePolicy, Consistency, PartialResultPolicy, SearchProfile, SearchRequest};

@@ -1,9 +1,9 @@
 //! Creates the trace spans of calls to workers.
 
-use crate::postgres::pool::ShardError;
 use crate::routing::scope::ShardTarget;
 use crate::traces::{ErrorType, WorkerCall, WorkerService, WorkerSpan};
 use atoll_common::http::client::CallError;
+use atoll_postgres::pool::ShardError;
 use atoll_proto::{Distribution, ShardId};
 
 /// Starts the span of a SQL call to the table at `target`.

@@ -3,8 +3,6 @@
 use super::execute::{self, ExecutionResult, RowRef, SearchContext, SearchPlan, SearchQuery, ShardBatch, ShardSearch};
 use super::replicas::ReplicaReader;
 use super::{Searcher, hybrid, queries};
-use crate::postgres::sql::knn;
-use crate::postgres::sql::knn::SearchScope;
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
@@ -16,6 +14,8 @@ use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_core::search::pg_plan::{self, ExpectedPlan};
 use atoll_core::search::plan::{SearchStrategy, UsableIndex};
 use atoll_core::search::warnings::{SearchEvidence, ShardEvidence, warnings};
+use atoll_postgres::sql::knn;
+use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::api::explain::{
     ExplainRequest, ExplainResponse, PhaseExplain, SearchExplanation, SearchWarning, ShardExplain, ShardRunStats,
     WarningCode,

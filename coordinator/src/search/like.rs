@@ -1,11 +1,11 @@
 //! Looks up the query vector for a `like` search, which finds the neighbours of a stored entry.
 
 use super::replicas::{ReplicaPreference, ReplicaReader};
-use crate::postgres::pool::WorkerPools;
-use crate::postgres::sql::read;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use crate::routing::worker_span;
+use atoll_postgres::pool::WorkerPools;
+use atoll_postgres::sql::read;
 use atoll_proto::Vector;
 use atoll_proto::api::entry::{EntryId, IncludeField};
 use tokio::time::Instant;

@@ -9,13 +9,13 @@
 
 use super::Searcher;
 use super::hedge::{HedgeDelays, hedged_request};
-use crate::postgres::pool::{ShardError, WorkerPool};
-use crate::postgres::sql::{LsnTracking, ReadOutput, visible_lsn};
 use crate::routing::failover_retry::WaitPermit;
 use crate::routing::scope::{ShardTarget, read_with_retry, wait_for_catalog_version};
 use crate::routing::search_request::ValidatedSearch;
 use atoll_core::consistency::{GroupPosition, ReplayCheck, ReplayRequirement, SessionToken};
 use atoll_core::routing::replicas::{HedgeBudget, rank_replicas};
+use atoll_postgres::pool::{ShardError, WorkerPool};
+use atoll_postgres::sql::{LsnTracking, ReadOutput, visible_lsn};
 use atoll_proto::api::search::Consistency;
 use atoll_proto::{CatalogVersion, Lsn, error_chain};
 use parking_lot::{Mutex, MutexGuard};

@@ -6,8 +6,8 @@
 //! searches have priority. An evicted sample leaves its slot behind, so that it is not reloaded
 //! immediately.
 
-use crate::postgres::pool::ShardError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
+use atoll_postgres::pool::ShardError;
 use atoll_proto::{CatalogVersion, error_chain};
 use parking_lot::Mutex;
 use std::collections::HashMap;

@@ -2,11 +2,11 @@
 //! filtered searches and for searches of part of a table.
 
 use super::sample_cache::{SampleCache, SampleCacheConfig};
-use crate::postgres::sql::sample;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_core::filter::Expr;
 use atoll_core::search::sample::TableSample;
 use atoll_core::search::selectivity::SelectivityEstimate;
+use atoll_postgres::sql::sample;
 use atoll_proto::api::key_scope::KeyNamespaces;
 use lru::LruCache;
 use parking_lot::Mutex;

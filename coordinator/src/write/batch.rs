@@ -9,11 +9,11 @@ use super::memory::entry_bytes;
 use super::parts::{Part, PartResult, WriteItems};
 use super::validate::EntryFields;
 use super::{WriteOptions, Writer, merge_errors, validate};
-use crate::fairness::memory::{self, Reservation};
-use crate::postgres::sql::write::{RowOutcome, WriteRow, WriteRule};
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_core::routing::outcome_record::Unit;
+use atoll_fairness::memory::{self, Reservation};
+use atoll_postgres::sql::write::{RowOutcome, WriteRow, WriteRule};
 use atoll_proto::api::entry::{
     EntryId, NewEntry, WriteBatchRequest, WriteMode, WriteResponse, WriteResult, WriteStatus,
 };

@@ -7,7 +7,6 @@
 use super::WriteOptions;
 use super::parts::Part;
 use crate::agents::{AgentClient, AgentStatusCache, NamespaceUsageCache};
-use crate::postgres::sql::idempotency::{self, IdempotentPart};
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
 use atoll_core::catalog::Group;
@@ -15,6 +14,7 @@ use atoll_core::routing::ShardRoute;
 use atoll_core::routing::disk_reserve::{MemberDisk, is_group_full};
 use atoll_core::routing::grants::AccessScope;
 use atoll_core::routing::outcome_record::Unit;
+use atoll_postgres::sql::idempotency::{self, IdempotentPart};
 use atoll_proto::internal::agent::{DiskSpace, REFERENCE_SCHEMA};
 use atoll_proto::types::quota::QuotaLimit;
 use atoll_proto::{Distribution, Namespace, WorkerId};

@@ -11,14 +11,14 @@
 use super::parts::{Part, WriteItems, select, total_count};
 use super::reference::MatchingIds;
 use super::{WriteOptions, Writer};
-use crate::postgres::pool::{ShardError, WriteOutput};
-use crate::postgres::sql::delete;
-use crate::postgres::sql::idempotency::IdempotentOutcome;
-use crate::postgres::sql::matching_keys::KeySelection;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_core::filter::{self, Expr};
 use atoll_core::routing::outcome_record::Unit;
+use atoll_postgres::pool::{ShardError, WriteOutput};
+use atoll_postgres::sql::delete;
+use atoll_postgres::sql::idempotency::IdempotentOutcome;
+use atoll_postgres::sql::matching_keys::KeySelection;
 use atoll_proto::api::entry::{DeleteEntriesRequest, EntryId};
 use atoll_proto::types::limits;
 use atoll_proto::types::shard_map::KEY_BUCKETS;

@@ -1,7 +1,7 @@
 //! Reserves the memory that a write needs in addition to its body.
 
-use crate::fairness::MemorySize;
 use atoll_core::search::sample::map_bytes;
+use atoll_fairness::MemorySize;
 use atoll_proto::CollectionSettings;
 use atoll_proto::api::entry::Metadata;
 

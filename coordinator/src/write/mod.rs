@@ -58,11 +58,11 @@ mod validate;
 use crate::agents::{AgentClient, AgentStatusCache};
 use crate::consistency::FreshnessTracker;
 use crate::embedding::Embedders;
-use crate::fairness::SharedQuota;
-use crate::postgres::pool::{TCP_USER_TIMEOUT, WorkerPools};
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::FailoverWaiter;
 use crate::routing::scope::{CollectionScope, RoutingWatch};
+use atoll_fairness::SharedQuota;
+use atoll_postgres::pool::{TCP_USER_TIMEOUT, WorkerPools};
 use atoll_proto::types::limits;
 use atoll_raft::CatalogNode;
 use capacity::{CapacityChecker, have_committed};
@@ -204,7 +204,7 @@ fn merge_errors(errors: Vec<RequestError>, shard_count: usize) -> Option<Request
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::postgres::pool::ShardError;
+    use atoll_postgres::pool::ShardError;
     use atoll_proto::ShardId;
     use atoll_proto::api::problem::{FailureReason, ProblemCode, ShardFailure};
 

@@ -1,11 +1,11 @@
 //! The per-request options of a write, and the session token that it returns.
 
-use crate::postgres::sql::idempotency::{IdempotentPart, IdempotentRequest};
 use crate::routing::failover_retry::WaitPermit;
 use atoll_core::consistency::{GroupPosition, SessionToken};
 use atoll_core::routing::grants::NamespaceGrant;
 use atoll_core::routing::outcome_record::Unit;
 use atoll_core::routing::retry::WriteKind;
+use atoll_postgres::sql::idempotency::{IdempotentPart, IdempotentRequest};
 use atoll_proto::{CatalogVersion, GroupId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;

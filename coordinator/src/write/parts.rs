@@ -2,8 +2,6 @@
 //! shard. A part is a set of [`Unit`]s that one transaction writes.
 
 use super::merge_errors;
-use crate::postgres::pool::WorkerPools;
-use crate::postgres::sql::idempotency::IdempotentOutcome;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
 use crate::traces;
@@ -11,6 +9,8 @@ use atoll_core::consistency::CounterSet;
 use atoll_core::routing::ShardRoute;
 use atoll_core::routing::grants::AccessScope;
 use atoll_core::routing::outcome_record::{Replay, Unit};
+use atoll_postgres::pool::WorkerPools;
+use atoll_postgres::sql::idempotency::IdempotentOutcome;
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::types::shard_map::KEY_BUCKETS;
 use atoll_proto::{Namespace, ShardId};
@@ -245,7 +245,7 @@ pub(super) fn total_count(parts: Vec<PartResult<u64>>, operation: &'static str) 
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::postgres::pool::ShardError;
+    use atoll_postgres::pool::ShardError;
     use atoll_proto::api::problem::{FailureReason, ProblemCode, ShardFailure};
 
     fn total(results: Vec<Result<Vec<u64>, RequestError>>) -> Result<u64, RequestError> {

@@ -1,7 +1,7 @@
 //! Translates shard errors for the write retry policy in [`atoll_core::routing::retry`].
 
-use crate::postgres::pool::ShardError;
 use atoll_core::routing::retry::WriteFailure;
+use atoll_postgres::pool::ShardError;
 
 /// Converts a missing-table error into a fenced-shard error, for a write that can no longer wait
 /// for a move's cutover (the shard's switch to its new group). Other errors are returned unchanged.

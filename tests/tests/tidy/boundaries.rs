@@ -4,6 +4,8 @@ use crate::assert_no_violations;
 use crate::source::{dependencies, production_sources, word_start_offsets, workspace_root};
 
 const COORDINATOR: &str = "coordinator/src";
+const FAIRNESS: &str = "coordinator/fairness/src";
+const POSTGRES: &str = "coordinator/postgres/src";
 const RAFT: &str = "coordinator/raft/src";
 const CLI: &str = "coordinator/cli/src";
 const AGENT: &str = "worker-agent/src";
@@ -77,8 +79,13 @@ fn libraries_are_used_only_by_their_modules() {
     assert_confined(COORDINATOR, &["redis::"], &["cache/shared/connection.rs"]);
     assert_confined(COORDINATOR, &["openraft::"], &[]);
     assert_confined(COORDINATOR, &["opentelemetry", "tracing_opentelemetry"], &["traces/"]);
-    assert_confined(COORDINATOR, POSTGRES_DRIVER, &["postgres/"]);
-    assert_confined(RAFT, &["axum::", "axum_", "redis::", "opentelemetry", "tracing_opentelemetry"], &[]);
+    assert_confined(COORDINATOR, POSTGRES_DRIVER, &[]);
+    assert_confined(POSTGRES, &["openraft::"], &[]);
+    assert_confined(FAIRNESS, &["openraft::"], &[]);
+    assert_confined(FAIRNESS, POSTGRES_DRIVER, &[]);
+    for library in [FAIRNESS, POSTGRES, RAFT] {
+        assert_confined(library, &["axum::", "axum_", "redis::", "opentelemetry", "tracing_opentelemetry"], &[]);
+    }
     assert_confined(RAFT, POSTGRES_DRIVER, &[]);
     assert_confined(CLI, &["axum::", "axum_", "redis::", "openraft::"], &[]);
     assert_confined(CLI, POSTGRES_DRIVER, &["commands/data/import/postgres.rs"]);
@@ -88,7 +95,8 @@ fn libraries_are_used_only_by_their_modules() {
 
 #[test]
 fn sql_is_written_only_in_database_modules() {
-    assert_confined(COORDINATOR, SQL_STATEMENTS, &["postgres/"]);
+    assert_confined(COORDINATOR, SQL_STATEMENTS, &[]);
+    assert_confined(FAIRNESS, SQL_STATEMENTS, &[]);
     assert_confined(RAFT, SQL_STATEMENTS, &[]);
     assert_confined(CLI, SQL_STATEMENTS, &["commands/data/import/postgres.rs"]);
     assert_confined(
@@ -125,7 +133,9 @@ fn only_listed_modules_bypass_the_grant_check() {
         "write/reference/repair.rs",
     ];
     assert_confined(COORDINATOR, &["NamespaceGrant::unrestricted"], &may_grant_everything);
-    assert_confined(RAFT, &["NamespaceGrant::unrestricted"], &[]);
+    for library in [FAIRNESS, POSTGRES, RAFT] {
+        assert_confined(library, &["NamespaceGrant::unrestricted"], &[]);
+    }
 
     let may_read_routes = [
         "routing/scope.rs",
@@ -142,5 +152,7 @@ fn only_listed_modules_bypass_the_grant_check() {
     ];
     let route_lookups = ["routing.route(", "routing.reference(", "reference_copies(", "routing.shards("];
     assert_confined(COORDINATOR, &route_lookups, &may_read_routes);
-    assert_confined(RAFT, &route_lookups, &[]);
+    for library in [FAIRNESS, POSTGRES, RAFT] {
+        assert_confined(library, &route_lookups, &[]);
+    }
 }

@@ -10,8 +10,10 @@ const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("common", &["atoll-proto"]),
     ("clients/rust", &["atoll-common", "atoll-proto"]),
     ("coordinator/core", &["atoll-proto", "atoll-text"]),
+    ("coordinator/fairness", &["atoll-core", "atoll-proto"]),
+    ("coordinator/postgres", &["atoll-common", "atoll-core", "atoll-fairness", "atoll-proto", "atoll-text"]),
     ("coordinator/raft", &["atoll-common", "atoll-core", "atoll-proto"]),
-    ("coordinator", &["atoll-common", "atoll-core", "atoll-proto", "atoll-raft", "atoll-text"]),
+    ("coordinator", &["atoll-common", "atoll-core", "atoll-fairness", "atoll-postgres", "atoll-proto", "atoll-raft"]),
     ("coordinator/cli", &["atoll-client", "atoll-common", "atoll-coordinator", "atoll-proto", "atoll-raft"]),
     ("worker-agent/index", &["atoll-proto", "atoll-text"]),
     ("worker-agent", &["atoll-common", "atoll-index", "atoll-proto", "atoll-text"]),
@@ -48,12 +50,11 @@ const MODULE_LAYERS: &[(&str, Layers)] = &[
             &["cache", "embedding"],
             &["routing"],
             &["agents"],
-            &["postgres::sql"],
-            &["postgres::pool"],
-            &["consistency", "auth", "fairness", "traces"],
+            &["consistency", "auth", "traces"],
             &["config", "telemetry"],
         ],
     ),
+    ("coordinator/postgres/src", &[&["sql"], &["pool"]]),
     ("coordinator/cli/src", &[&["cli"], &["dev"], &["commands"], &["output"]]),
     (
         "bench/src",
@@ -136,7 +137,7 @@ fn is_within(path: &str, module: &str) -> bool {
     path.strip_prefix(module).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
-/// Returns the path of a file's module without `crate::`, such as `postgres::sql`.
+/// Returns the path of a file's module without `crate::`, such as `sql::knn`.
 fn module_path(directory: &str, source: &Source) -> String {
     let relative = source.path.strip_prefix(directory).unwrap().trim_start_matches('/');
     relative.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::")

@@ -3,7 +3,6 @@
 //! document with a JSON pointer.
 
 use super::request_options::{caller, client_timeout, default_timeout};
-use crate::fairness::memory::{self, MemoryError, Reservation};
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::response_body::{OverBudget, json_response};
 use crate::http::revocation::wait_until_revoked;
@@ -11,6 +10,7 @@ use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::routing::json_input;
 use crate::write::json_size::estimate_parsed_bytes;
+use atoll_fairness::memory::{self, MemoryError, Reservation};
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequest, Request};

@@ -4,11 +4,11 @@
 use crate::auth::ApiCaller;
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
-use crate::postgres::sql::idempotency::IdempotentRequest;
 use crate::read::ReadOptions;
 use crate::write::{Precondition, WriteOptions, WriteSession};
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::NamespaceGrant;
+use atoll_postgres::sql::idempotency::IdempotentRequest;
 use atoll_proto::ETag;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::types::limits;

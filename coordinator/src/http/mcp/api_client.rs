@@ -1,11 +1,11 @@
 //! Sends a tool's requests to the public API in process, with the MCP caller's API key.
 
 use crate::auth::ApiCaller;
-use crate::fairness::memory::{self, MemoryError, Reservation};
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::write::json_size::estimate_value_bytes;
 use atoll_core::routing::grants::NamespaceGrant;
+use atoll_fairness::memory::{self, MemoryError, Reservation};
 use atoll_proto::CollectionName;
 use atoll_proto::api::collection::CollectionSettings;
 use atoll_proto::api::problem::{Problem, ProblemCode};

@@ -2,7 +2,6 @@
 //! requests, the streams and the memory. A rejected request gets status 429.
 
 use crate::auth::ApiCaller;
-use crate::fairness::QuotaPermit;
 use crate::http::connections::ConnectionSlot;
 use crate::http::limits::Rejection;
 use crate::http::mcp::McpSubRequest;
@@ -10,6 +9,7 @@ use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::telemetry::Metrics;
+use atoll_fairness::QuotaPermit;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;

@@ -16,7 +16,6 @@ use super::problem::{ApiError, ApiResult, problem_for_status};
 use super::response_body::problem_response;
 use super::state::AppState;
 use crate::auth::{ApiCaller, AuthError, authorize, check_anonymous_access};
-use crate::fairness;
 use crate::traces::ServerSpan;
 use atoll_core::consistency::SessionToken;
 use atoll_core::fairness::Claimant;
@@ -101,7 +100,7 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
     let response = match caller {
         Ok(caller) => {
             let serving = pin!(admit_and_run(&app, caller, access, route, request, next).instrument(span.clone()));
-            let serving = fairness::scope(claimant, memory.run(serving));
+            let serving = atoll_fairness::scope(claimant, memory.run(serving));
             serving.instrument(server_span.span.clone()).await.into_response()
         }
         Err(denied) => {

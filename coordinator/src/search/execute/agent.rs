@@ -1,12 +1,12 @@
 //! Sends a search's requests to the agent of one replica.
 
 use super::{SearchContext, ShardBatch, ShardSearch};
-use crate::postgres::pool::ShardError;
-use crate::postgres::sql::knn::SearchScope;
 use crate::routing::scope::ShardTarget;
 use crate::routing::worker_span;
 use crate::traces::WorkerService;
 use atoll_common::http::client::CallError;
+use atoll_postgres::pool::ShardError;
+use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::internal::index::{AgentIndexState, NamespaceScope, TableScope};

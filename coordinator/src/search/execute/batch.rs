@@ -2,8 +2,8 @@
 
 use super::ShardSearch;
 use super::fetch::FetchResult;
-use crate::postgres::pool::ShardError;
 use crate::routing::scope::ShardTarget;
+use atoll_postgres::pool::ShardError;
 
 /// Shards of one group that share a round trip to PostgreSQL, and are in one request to the agent.
 pub(crate) struct ShardBatch {

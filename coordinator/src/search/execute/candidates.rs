@@ -5,13 +5,13 @@
 
 use super::batch::BatchState;
 use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch, agent};
-use crate::fairness::MemorySize;
-use crate::fairness::memory::Reservation;
-use crate::postgres::pool::ShardError;
-use crate::postgres::sql::knn::{KnnRow, Ranking};
 use crate::routing::scope::ShardTarget;
 use crate::traces;
 use atoll_core::search::bounds;
+use atoll_fairness::MemorySize;
+use atoll_fairness::memory::Reservation;
+use atoll_postgres::pool::ShardError;
+use atoll_postgres::sql::knn::{KnnRow, Ranking};
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{Candidate, CandidateQuery, CandidateRequest, CandidateResponse, ScannedTable};
 use atoll_proto::{ShardId, WorkerId};

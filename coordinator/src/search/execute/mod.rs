@@ -20,7 +20,6 @@ pub(super) use respond::{short_reason, summarize};
 
 use super::replicas::ReplicaReader;
 use super::{Searcher, explain};
-use crate::fairness::memory::{self, Reservation};
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
@@ -28,6 +27,7 @@ use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::millis;
 use crate::traces;
 use atoll_core::search::bm25::KeywordSearch;
+use atoll_fairness::memory::{self, Reservation};
 use atoll_proto::Vector;
 use atoll_proto::api::explain::{PhaseExplain, SearchExplanation, SearchPhase};
 use atoll_proto::api::search::SearchResponse;

@@ -1,8 +1,6 @@
 //! The plan phase: chooses each shard's strategy, and groups the shards into round trips.
 
 use super::{RowRef, SearchContext, SearchQuery, ShardBatch};
-use crate::postgres::pool::{ShardError, WorkerPool};
-use crate::postgres::sql::knn::{KnnRow, MAX_BATCH_TABLES, Ranking, SearchScope};
 use crate::routing::error::RequestError;
 use crate::routing::layout::split_scope_by_shard;
 use crate::routing::scope::ShardTarget;
@@ -12,6 +10,8 @@ use atoll_core::search::plan::{
     FilterInput, ScopeKind, SearchStrategy, Selectivity, ShardInput, ShardPlan, UsableIndex, plan_shard,
 };
 use atoll_core::search::prefilter::prefilter;
+use atoll_postgres::pool::{ShardError, WorkerPool};
+use atoll_postgres::sql::knn::{KnnRow, MAX_BATCH_TABLES, Ranking, SearchScope};
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{Condition, KeywordQuery};
 use atoll_proto::{GroupId, IndexKind, ShardId, WorkerId};

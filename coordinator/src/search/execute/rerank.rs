@@ -8,10 +8,10 @@
 //! A keyword batch is also complete if no hit follows the agent's last candidate.
 
 use super::{RowRef, SearchContext, SearchPlan, ShardBatch};
-use crate::postgres::sql::knn::KnnRow;
 use atoll_core::search::bounds::{self, IncompleteRound};
 use atoll_core::search::merge::{MergeCandidate, MergeLimits, MergeResult, merge};
 use atoll_core::search::plan::SearchStrategy;
+use atoll_postgres::sql::knn::KnnRow;
 use atoll_proto::Metric;
 use atoll_proto::api::explain::FallbackReason;
 

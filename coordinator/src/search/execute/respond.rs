@@ -3,12 +3,12 @@
 use super::batch::BatchState;
 use super::rerank::HitRanking;
 use super::{SearchContext, SearchPlan};
-use crate::fairness::MemorySize;
-use crate::fairness::memory::Reservation;
-use crate::postgres::pool::ShardError;
 use crate::routing::error::RequestError;
 use crate::telemetry::{millis, millis_since};
 use atoll_core::search::plan::{SearchStrategy, UsableIndex};
+use atoll_fairness::MemorySize;
+use atoll_fairness::memory::Reservation;
+use atoll_postgres::pool::ShardError;
 use atoll_proto::api::explain::{PhaseExplain, SearchPhase};
 use atoll_proto::api::problem::ShardFailure;
 use atoll_proto::api::search::{

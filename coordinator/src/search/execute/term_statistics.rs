@@ -20,12 +20,12 @@
 use super::batch::BatchState;
 use super::fetch::LargeFallback;
 use super::{SearchContext, SearchPlan, ShardBatch, agent, fetch, respond};
-use crate::postgres::pool::ShardError;
-use crate::postgres::sql::knn::{self, CountBatch, CountedRows, TableCount};
-use crate::postgres::sql::{LsnTracking, ReadOutput};
 use crate::routing::error::RequestError;
 use crate::routing::scope::ShardTarget;
 use atoll_core::search::bm25::KeywordSearch;
+use atoll_postgres::pool::ShardError;
+use atoll_postgres::sql::knn::{self, CountBatch, CountedRows, TableCount};
+use atoll_postgres::sql::{LsnTracking, ReadOutput};
 use atoll_proto::api::explain::FallbackReason;
 use atoll_proto::internal::index::{
     CatchUpRequest, Epoch, IndexPosition, RowId, StatisticsRequest, StatisticsResponse, TermStatistics,

@@ -18,12 +18,11 @@ mod queue;
 
 pub(super) use pending::PendingWrite;
 
-use crate::fairness;
-use crate::postgres::pool::{Checkout, ShardError, WriteOutput, unless_superseded};
-use crate::postgres::sql::idempotency::IdempotentOutcome;
-use crate::postgres::sql::write::{RowOutcome, RowWrite};
-use crate::postgres::sql::{combined_write, write};
 use crate::routing::scope::ShardTarget;
+use atoll_postgres::pool::{Checkout, ShardError, WriteOutput, unless_superseded};
+use atoll_postgres::sql::idempotency::IdempotentOutcome;
+use atoll_postgres::sql::write::{RowOutcome, RowWrite};
+use atoll_postgres::sql::{combined_write, write};
 use atoll_proto::{Distribution, error_chain};
 use futures::future::join_all;
 use queue::{CombinedWrite, QueueKey, Reply, WriteQueues};
@@ -112,7 +111,7 @@ impl WriteCombiner {
 
         let (sender, reply) = oneshot::channel();
         writes.push(CombinedWrite { pending: Arc::clone(pending), reply: sender });
-        tokio::spawn(fairness::inherit(run_transaction(target.clone(), checkout, writes)));
+        tokio::spawn(atoll_fairness::inherit(run_transaction(target.clone(), checkout, writes)));
 
         Ok(Admission::Combined(reply))
     }

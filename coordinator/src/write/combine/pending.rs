@@ -1,11 +1,11 @@
 //! One attempt to write a request's rows to a shard, and the rules for combining it with others.
 
-use crate::postgres::pool::worker_pool::time_reserve;
-use crate::postgres::sql::idempotency::{IdempotentPart, IdempotentRequest};
-use crate::postgres::sql::write::{MAX_GENERIC_PLAN_ROWS, RowWrite, WriteRow, WriteRule};
 use crate::write::WriteOptions;
 use crate::write::memory::entry_bytes;
 use atoll_core::routing::outcome_record::Unit;
+use atoll_postgres::pool::time_reserve;
+use atoll_postgres::sql::idempotency::{IdempotentPart, IdempotentRequest};
+use atoll_postgres::sql::write::{MAX_GENERIC_PLAN_ROWS, RowWrite, WriteRow, WriteRule};
 use atoll_proto::{CollectionSettings, Distribution};
 use std::sync::Arc;
 use tokio::time::Instant;

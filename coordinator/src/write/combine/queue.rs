@@ -1,11 +1,10 @@
 //! Lists the combinable writes that wait for a connection.
 
 use super::pending::{MAX_COMBINED_ROWS, PendingWrite};
-use crate::fairness;
-use crate::postgres::pool::{ShardError, WriteOutput};
-use crate::postgres::sql::write::RowOutcome;
 use crate::routing::scope::ShardTarget;
 use atoll_core::fairness::Account;
+use atoll_postgres::pool::{ShardError, WriteOutput};
+use atoll_postgres::sql::write::RowOutcome;
 use atoll_proto::{CollectionSettings, WorkerId};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
@@ -61,7 +60,11 @@ pub(super) struct QueueSlot<'a> {
 impl QueueKey {
     /// Returns the key for the current request's write to `target`.
     pub(super) fn new(target: &ShardTarget) -> Self {
-        Self { worker: target.pool.worker_id(), table: target.table.quoted(), account: fairness::current().account }
+        Self {
+            worker: target.pool.worker_id(),
+            table: target.table.quoted(),
+            account: atoll_fairness::current().account,
+        }
     }
 }
 

@@ -2,10 +2,10 @@
 
 use super::commit_pipeline::IdHashes;
 use super::parse::ParsedLine;
-use crate::fairness::memory::Reservation;
-use crate::postgres::sql::write::WriteRow;
 use crate::write::batch::to_write_row;
 use crate::write::memory::vector_bytes;
+use atoll_fairness::memory::Reservation;
+use atoll_postgres::sql::write::WriteRow;
 use atoll_proto::api::entry::{EntryId, NewEntry};
 use atoll_proto::{CollectionSettings, ShardId};
 use std::collections::BTreeMap;

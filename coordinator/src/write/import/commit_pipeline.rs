@@ -5,9 +5,9 @@
 //! retried.
 
 use super::ImportState;
-use crate::fairness::ImportThrottle;
-use crate::fairness::memory::Reservation;
 use crate::routing::error::RequestError;
+use atoll_fairness::ImportThrottle;
+use atoll_fairness::memory::Reservation;
 use atoll_proto::api::entry::NewEntry;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -131,7 +131,7 @@ impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::postgres::pool::ShardError;
+    use atoll_postgres::pool::ShardError;
     use futures::FutureExt;
     use serde_json::json;
     use std::time::Duration;

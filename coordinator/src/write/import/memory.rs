@@ -1,6 +1,6 @@
 //! Reserves the memory of an import's lines.
 
-use crate::fairness::memory::{self, MemoryError, Reservation};
+use atoll_fairness::memory::{self, MemoryError, Reservation};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

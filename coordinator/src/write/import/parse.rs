@@ -2,11 +2,11 @@
 
 use super::ImportFormat;
 use super::normalize::normalize;
-use crate::postgres::sql::write::RestoredFields;
 use crate::routing::error::abbreviate_error;
 use crate::routing::json_input;
 use crate::routing::scope::CollectionScope;
 use crate::write::validate::{self, EntryFields};
+use atoll_postgres::sql::write::RestoredFields;
 use atoll_proto::CollectionSettings;
 use atoll_proto::api::backup::{BackupEntry, EntrySystemFields};
 use atoll_proto::api::entry::NewEntry;

@@ -8,13 +8,13 @@
 //! The protocol is described in `coordinator/core/src/catalog/apply/reference_copies.rs`.
 
 use super::{ReferenceWriteGuard, ReferenceWriter};
-use crate::postgres::pool::ShardError;
-use crate::postgres::sql::reference;
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_common::backoff::Backoff;
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome};
 use atoll_core::routing::grants::NamespaceGrant;
+use atoll_postgres::pool::ShardError;
+use atoll_postgres::sql::reference;
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::{CollectionId, GroupId, error_chain};
 use atoll_raft::LeaderTasks;

@@ -115,8 +115,13 @@ fn reference_lists_exactly_the_registered_metrics() {
 #[test]
 fn each_binary_registers_metrics_in_one_file() {
     let mut offenders = Vec::new();
-    let mut directories =
-        vec!["coordinator/src".to_owned(), "coordinator/raft/src".to_owned(), "worker-agent/src".to_owned()];
+    let mut directories = vec![
+        "coordinator/src".to_owned(),
+        "coordinator/fairness/src".to_owned(),
+        "coordinator/postgres/src".to_owned(),
+        "coordinator/raft/src".to_owned(),
+        "worker-agent/src".to_owned(),
+    ];
     while let Some(directory) = directories.pop() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         for entry in std::fs::read_dir(root.join(&directory)).unwrap().flatten() {

@@ -2,7 +2,6 @@
 //! no deadline, but are aborted if the client sends or reads nothing for `limits.idle_ms`.
 
 use crate::auth::ApiCaller;
-use crate::fairness::{self, QuotaPermit};
 use crate::http::extract::json::media_type;
 use crate::http::extract::request_options::{caller, reject_preconditions, session};
 use crate::http::extract::uri::{PathParams, QueryParams};
@@ -17,6 +16,7 @@ use crate::routing::scope::CollectionScope;
 use crate::traces;
 use crate::write::{ImportFormat, ImportState};
 use atoll_core::consistency::SessionToken;
+use atoll_fairness::QuotaPermit;
 use atoll_proto::api::entry::{Entry, ImportProgress, NewEntry};
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::{CollectionName, Namespace, StoredMetadata, Vector, error_chain};
@@ -75,7 +75,7 @@ pub(super) fn start_import(
 
     let (sender, response) = ndjson_channel(idle_timeout(&app), OverBudget::Overdraw);
     let import = ImportTask { app, collection, session: session(extensions), caller, source, permit };
-    tokio::spawn(traces::inherit(fairness::inherit(import.run(body, sender))).instrument(Span::current()));
+    tokio::spawn(traces::inherit(atoll_fairness::inherit(import.run(body, sender))).instrument(Span::current()));
     Ok(response)
 }
 

@@ -1,7 +1,5 @@
 //! Handlers for search, batch search and explain.
 
-use crate::fairness::MemorySize;
-use crate::fairness::memory::Reservation;
 use crate::http::extract::json::JsonBody;
 use crate::http::extract::request_options::{RequestOptions, caller};
 use crate::http::extract::session_token;
@@ -14,6 +12,8 @@ use crate::routing::error::RequestError;
 use crate::search::SearchOutput;
 use crate::traces;
 use atoll_core::consistency::SessionToken;
+use atoll_fairness::MemorySize;
+use atoll_fairness::memory::Reservation;
 use atoll_proto::api::explain::{ExplainRequest, ExplainResponse};
 use atoll_proto::api::problem::Problem;
 use atoll_proto::api::search::{

@@ -1,0 +1,238 @@
+//! Reads entries of one shard: lookups by ID, counts and namespace names.
+
+use super::filter::{push_condition, push_condition_for_path};
+use super::knn::{SearchScope, push_scope};
+use super::wal_position::{LsnTracking, ReadOutput};
+use super::{row, wal_position};
+use crate::pool::pipeline;
+use crate::pool::pipeline::BoundStatement;
+use crate::pool::session::ReadSettings;
+use crate::pool::statement::SqlBuilder;
+use crate::pool::{ReservedRows, ShardError, WorkerPool};
+use crate::sql::ShardTable;
+use atoll_core::filter::Expr;
+use atoll_core::routing::grants::AccessScope;
+use atoll_core::search::plan::RowPath;
+use atoll_fairness::MemorySize;
+use atoll_proto::api::entry::{Entry, EntryId, IncludeField};
+use atoll_proto::types::name::namespace_prefix_end;
+use atoll_proto::{EntryKey, Namespace};
+use std::collections::BTreeSet;
+use tokio::time::Instant;
+use tokio_postgres::Row;
+
+pub(super) const NOT_EXPIRED: &str = "(expires_at is null or expires_at > now())";
+
+/// Returns the entries in `ids` that exist and match `filter`, in no particular order.
+pub async fn get(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    ids: &[EntryId],
+    filter: Option<&Expr>,
+    include: &[IncludeField],
+    deadline: Instant,
+) -> Result<Vec<Entry>, ShardError> {
+    Ok(get_with_lsn(pool, table, ids, filter, include, LsnTracking::Off, deadline).await?.value)
+}
+
+/// Like `get`, but also returns the WAL positions that `tracking` requests.
+pub async fn get_with_lsn(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    ids: &[EntryId],
+    filter: Option<&Expr>,
+    include: &[IncludeField],
+    tracking: LsnTracking,
+    deadline: Instant,
+) -> Result<ReadOutput<Vec<Entry>>, ShardError> {
+    let sql = get_statement(table, ids, filter, include);
+    let statement = BoundStatement { text: &sql.text, params: sql.params() };
+    let settings = get_settings(deadline);
+    let decode = |row: &Row| row::entry(pool.worker(), table, include, row);
+
+    let output =
+        wal_position::read(pool, table.read_access(), &settings, statement, tracking, deadline, decode).await?;
+    output.and_then(|entries| Ok(entries.hold_until_response()))
+}
+
+/// Returns settings that force a primary key lookup, whatever the table statistics are.
+pub(super) fn get_settings(deadline: Instant) -> ReadSettings {
+    ReadSettings::with_deadline(deadline).force_index_scan()
+}
+
+pub(super) fn get_statement(
+    table: &ShardTable,
+    ids: &[EntryId],
+    filter: Option<&Expr>,
+    include: &[IncludeField],
+) -> SqlBuilder {
+    let mut sql = SqlBuilder::new("select ");
+    sql.push(&row::columns(table, include));
+
+    match ids {
+        [id] => {
+            sql.values = vec![Box::new(id.namespace.to_string()), Box::new(id.key.to_string())];
+            sql.push(" from (select * ").push(&by_id_sql(table, "$1", "$2"));
+        }
+        _ => {
+            // Deduplicate the IDs, because a request could list a 1 MB entry a thousand times.
+            let ids: BTreeSet<_> = ids.iter().map(|id| (id.namespace.to_string(), id.key.to_string())).collect();
+            let (namespaces, keys): (Vec<String>, Vec<String>) = ids.into_iter().unzip();
+            sql.push(" from unnest(").bind(namespaces).push("::text[], ").bind(keys).push("::text[]) as id (n, k)");
+            sql.push(", lateral (select * ").push(&by_id_sql(table, "id.n", "id.k"));
+        }
+    }
+
+    sql.push(") as found");
+    if let Some(filter) = filter {
+        sql.push(" where ");
+        push_condition_for_path(&mut sql, filter, RowPath::Namespaces);
+    }
+    sql
+}
+
+/// Returns the clauses from `from` onward that look up one unexpired entry. `namespace` and `key`
+/// are SQL expressions.
+///
+/// With sorts disabled, only the primary key can serve `between … order by key`. With `key =`, a
+/// generic plan for a small table may use a timestamp index or join all rows, and it stays cached
+/// as the table grows (ADR 0022).
+pub(super) fn by_id_sql(table: &ShardTable, namespace: &str, key: &str) -> String {
+    format!(
+        "from {} where namespace = {namespace} and key between {key} and {key} and {NOT_EXPIRED} order by key limit 1",
+        table.quoted()
+    )
+}
+
+/// Counts the matching entries in `scope`.
+pub async fn count(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    scope: &SearchScope,
+    filter: Option<&Expr>,
+    deadline: Instant,
+) -> Result<u64, ShardError> {
+    let mut sql = SqlBuilder::new("select count(*) from ");
+    push_scope(sql.push(&table.quoted()).push(" where ").push(NOT_EXPIRED).push(" and "), scope);
+    if let Some(filter) = filter {
+        sql.push(" and ");
+        push_condition(&mut sql, filter);
+    }
+
+    let rows = query(pool, table, &sql, deadline).await?;
+    let count: i64 = match rows.first() {
+        Some(row) => row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))?,
+        None => 0,
+    };
+    Ok(count.unsigned_abs())
+}
+
+/// Returns the IDs of at most `limit` matching entries of a namespace (all if `None`), in key
+/// order.
+pub async fn list_ids(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    namespace: &Namespace,
+    filter: Option<&Expr>,
+    limit: Option<u32>,
+    deadline: Instant,
+) -> Result<Vec<EntryId>, ShardError> {
+    let mut sql = SqlBuilder::new("select key from ");
+    sql.push(&table.quoted()).push(" where ").push(NOT_EXPIRED).push(" and namespace = ").bind(namespace.to_string());
+    if let Some(filter) = filter {
+        sql.push(" and ");
+        push_condition(&mut sql, filter);
+    }
+    sql.push(" order by key limit ").bind(limit.map(i64::from));
+
+    let malformed = |source| ShardError::MalformedRow { worker: pool.worker().to_owned(), source };
+    let id = |row: &Row| {
+        let key: String = row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
+        let key = EntryKey::parse(&key).map_err(|error| malformed(Box::new(error)))?;
+        Ok(EntryId { namespace: namespace.clone(), key })
+    };
+
+    Ok(query_decoded(pool, table, &sql, deadline, id).await?.hold_until_response())
+}
+
+/// Returns the non-empty namespaces in `scope` that sort after `after`, in byte order.
+///
+/// This is a loose index scan of the primary key, so its cost depends on the number of namespaces
+/// returned and not on the number of entries.
+pub async fn list_namespaces(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    scope: AccessScope<'_>,
+    after: Option<&str>,
+    limit: u32,
+    deadline: Instant,
+) -> Result<Vec<String>, ShardError> {
+    let quoted = table.quoted();
+    let (from, until) = name_range(scope);
+
+    let mut sql = SqlBuilder::new("with recursive names as ((select namespace from ");
+    sql.push(&quoted).push(" where ").push(NOT_EXPIRED).push(" and namespace >= ").bind(from.to_owned());
+    sql.push(" and namespace < ").bind(until);
+    sql.push(" and namespace > ").bind(after.unwrap_or("").to_owned());
+    sql.push(" order by namespace limit 1) union all select (select t.namespace from ").push(&quoted);
+    sql.push(" as t where ").push(NOT_EXPIRED).push(" and t.namespace > names.namespace and t.namespace < $2");
+    sql.push(" order by t.namespace limit 1) from names where names.namespace is not null)");
+    sql.push(" select namespace from names where namespace is not null limit ").bind(i64::from(limit));
+
+    let name = |row: &Row| row.try_get::<_, String>(0).map_err(|error| ShardError::from_postgres(pool.worker(), error));
+    Ok(query_decoded(pool, table, &sql, deadline, name).await?.hold_until_response())
+}
+
+/// Returns the number of entries in each of `namespaces` that has any in this table.
+pub async fn count_by_namespace(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    namespaces: &[String],
+    deadline: Instant,
+) -> Result<Vec<(String, u64)>, ShardError> {
+    let mut sql = SqlBuilder::new("select namespace, count(*) from ");
+    sql.push(&table.quoted()).push(" where ").push(NOT_EXPIRED);
+    sql.push(" and namespace = any(").bind(namespaces.to_vec()).push(") group by namespace");
+
+    let rows = query(pool, table, &sql, deadline).await?;
+    let decode = |row: &Row| -> Result<(String, u64), tokio_postgres::Error> {
+        Ok((row.try_get(0)?, row.try_get::<_, i64>(1)?.unsigned_abs()))
+    };
+    rows.iter().map(|row| decode(row).map_err(|error| ShardError::from_postgres(pool.worker(), error))).collect()
+}
+
+/// Returns the half-open range of the names in `scope`.
+fn name_range(scope: AccessScope<'_>) -> (&str, String) {
+    match scope {
+        AccessScope::Namespace(name) => (name.as_str(), format!("{name}\u{1}")),
+        AccessScope::Prefix(prefix) => (prefix, namespace_prefix_end(prefix)),
+        AccessScope::All => ("", namespace_prefix_end("")),
+    }
+}
+
+/// Runs a read whose size depends on stored data, and decodes its rows as they arrive.
+pub(super) async fn query_decoded<T: MemorySize>(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    sql: &SqlBuilder,
+    deadline: Instant,
+    decode: impl Fn(&Row) -> Result<T, ShardError> + Sync,
+) -> Result<ReservedRows<T>, ShardError> {
+    let statement = BoundStatement { text: &sql.text, params: sql.params() };
+    let settings = ReadSettings::with_deadline(deadline);
+
+    let read = wal_position::read(pool, table.read_access(), &settings, statement, LsnTracking::Off, deadline, decode);
+    Ok(read.await?.value)
+}
+
+pub(super) async fn query(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    sql: &SqlBuilder,
+    deadline: Instant,
+) -> Result<Vec<Row>, ShardError> {
+    let statement = BoundStatement { text: &sql.text, params: sql.params() };
+    let settings = ReadSettings::with_deadline(deadline);
+
+    pipeline::read(pool, table.read_access(), &settings, statement, deadline).await
+}
