@@ -110,9 +110,7 @@ async fn merge_unites_records_and_survives_a_rollback() {
         format!("insert into {schema}._idempotency (key, request_hash, outcome) values ('done:k', 'h', '{outcome}')")
     };
     job.sql(&record("s0001_g1", r#"{"a": 1}"#)).await;
-    job.run(10, MoveOperation::PrepareSource, None).await;
-    job.run(10, MoveOperation::CreateCopy, None).await;
-    job.run(11, MoveOperation::CopyRows, None).await;
+    job.copy_rows().await;
     job.run(12, MoveOperation::BuildIndexes, None).await;
     job.cut_over(13).await;
     job.run(14, MoveOperation::UndoTakeOver, None).await;
@@ -139,9 +137,7 @@ async fn emptied_ephemeral_tables_stop_the_job_and_leftovers_are_dropped() {
     let fixture = WorkerFixture::new("routed-sentinel").await;
     let mut job = Job::start(&fixture, &[1], vec![(1, ShardRange::initial(ShardId(1)))]).await;
     job.spec.collections[0].settings.durability = Durability::Ephemeral;
-    job.run(10, MoveOperation::PrepareSource, None).await;
-    job.run(10, MoveOperation::CreateCopy, None).await;
-    job.run(11, MoveOperation::CopyRows, None).await;
+    job.copy_rows().await;
     let marker = job.run(12, MoveOperation::WriteMarker, None).await["marker"].as_u64();
     job.run(12, MoveOperation::CatchUp, marker).await;
 
@@ -163,6 +159,20 @@ async fn emptied_ephemeral_tables_stop_the_job_and_leftovers_are_dropped() {
     desired.moves.clear();
     drop_finished_tables(&job.owner, &desired).await.unwrap();
     assert_eq!(job.count(tables).await, 0);
+    job.agent.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_rows_are_copied_in_small_batches() {
+    let fixture = WorkerFixture::new("routed-large-rows").await;
+    let job = Job::start(&fixture, &[1], vec![(1, ShardRange::initial(ShardId(1)))]).await;
+    job.sql(&insert("s0001_g1", "tenant", 1, 40)).await;
+    job.sql("update s0001_g1.memories set value = repeat('x', 1 << 20)").await;
+
+    job.copy_rows().await;
+
+    let batch_sizes = "select count(*) from s0001_g2.memories group by written";
+    job.assert_same_rows(batch_sizes, "values (16), (16), (8)").await;
     job.agent.stop();
 }
 
@@ -203,6 +213,13 @@ impl Job {
             if code == 200 && response["done"] == true { Ok(response) } else { Err(format!("{code}: {response}")) }
         })
         .await
+    }
+
+    /// Prepares both sides, and completes the initial copy at version 11.
+    async fn copy_rows(&self) {
+        self.run(10, MoveOperation::PrepareSource, None).await;
+        self.run(10, MoveOperation::CreateCopy, None).await;
+        self.run(11, MoveOperation::CopyRows, None).await;
     }
 
     /// Performs the cutover, and returns the final marker.

@@ -2,6 +2,7 @@
 
 use super::failed;
 use super::markers::Marker;
+use crate::postgres::bigint::from_bigint;
 use crate::postgres::copy_pipe::pipe;
 use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
@@ -17,6 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The keys in one batch of the initial copy.
 const INITIAL_BATCH_KEYS: usize = 2_000;
+/// A batch of the initial copy also ends once its rows have about this size. The rate limit, the disk
+/// reserve and the command's deadline are checked only between batches.
+const INITIAL_BATCH_BYTES: u64 = 16 << 20;
 /// The keys in one batch of changes. Fewer, because each row also updates the copy's indexes.
 const CHANGE_BATCH_KEYS: usize = 500;
 /// The idempotency records that are held in memory at once. One can describe a large request.
@@ -89,20 +93,23 @@ impl<'a> SourceTable<'a> {
 impl BatchCopier<'_> {
     /// Copies the next rows of a table, in key order.
     pub(super) async fn copy_after(&self, table: &SourceTable<'_>, after: &RowKey) -> Result<InitialBatch, PgError> {
-        let name = &table.name;
-        let query = match table.collection {
-            Some(_) => {
-                format!("select namespace, key from {name} where (namespace, key) > ($1, $2) order by namespace, key")
-            }
-            None => format!("select $1::text, key from {name} where key > $2 order by key"),
-        };
-        let statement = format!("{query} limit {INITIAL_BATCH_KEYS}");
-
+        let statement = next_keys_query(table);
         let rows = self.reader.query("list a source's keys", &statement, &[&after.namespace, &after.key]).await?;
-        let mut keys: Vec<RowKey> = rows.iter().map(|row| RowKey { namespace: row.get(0), key: row.get(1) }).collect();
+
+        let mut keys = Vec::new();
+        let mut estimated_bytes = 0;
+        for row in &rows {
+            keys.push(RowKey { namespace: row.get(0), key: row.get(1) });
+            estimated_bytes += from_bigint(row.get(2));
+            if estimated_bytes >= INITIAL_BATCH_BYTES {
+                break;
+            }
+        }
 
         let bytes = self.copy_keys(table, &keys, WriteMode::Insert).await?;
-        let resume_after = if keys.len() == INITIAL_BATCH_KEYS { keys.pop() } else { None };
+
+        let is_full = keys.len() == INITIAL_BATCH_KEYS || estimated_bytes >= INITIAL_BATCH_BYTES;
+        let resume_after = if is_full { keys.pop() } else { None };
         Ok(InitialBatch { resume_after, bytes })
     }
 
@@ -235,6 +242,23 @@ impl BatchCopier<'_> {
         }
         Ok(bytes as u64)
     }
+}
+
+/// Returns the query for the keys that follow the namespace `$1` and the key `$2`, each with the
+/// approximate size of its row. The size functions do not read TOAST tables.
+fn next_keys_query(SourceTable { name, collection }: &SourceTable<'_>) -> String {
+    let Some(collection) = collection else {
+        return format!(
+            "select $1::text, key, coalesce(pg_column_size(outcome), 0)::bigint
+               from {name} where key > $2 order by key limit {INITIAL_BATCH_KEYS}"
+        );
+    };
+
+    let vector_bytes = collection.settings.dimensions.unwrap_or(0) as usize * size_of::<f32>();
+    format!(
+        "select namespace, key, coalesce(octet_length(value), 0)::bigint + pg_column_size(metadata) + {vector_bytes}
+           from {name} where (namespace, key) > ($1, $2) order by namespace, key limit {INITIAL_BATCH_KEYS}"
+    )
 }
 
 /// Returns one query for the changed keys of all `tables`, each with its table's index. `$1` is the
