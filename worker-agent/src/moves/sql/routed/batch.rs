@@ -276,17 +276,16 @@ fn changes_query(tables: &[SourceTable<'_>]) -> String {
             table = name,
             uncovered = tail_sql::uncovered(xmax, in_progress),
         ));
-
-        if collection.is_some() {
-            branches.push(format!(
-                include_str!("deleted_keys.sql"),
-                number = number,
-                table_literal = escape_literal(name),
-                written_since = tail_sql::written_since(xmax),
-                written_by_any = tail_sql::written_by_any(in_progress),
-            ));
-        }
     }
+
+    // One branch serves all tables, because the time to plan this query is part of the write pause.
+    let names: Vec<String> = tables.iter().map(|table| escape_literal(&table.name)).collect();
+    branches.push(format!(
+        include_str!("deleted_keys.sql"),
+        table_literals = names.join(", "),
+        written_since = tail_sql::written_since(xmax),
+        written_by_any = tail_sql::written_by_any(in_progress),
+    ));
 
     branches.join("union all\n")
 }
