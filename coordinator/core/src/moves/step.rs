@@ -18,11 +18,12 @@ use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::moves::{MoveOperation, TableChecksum};
 use std::collections::BTreeMap;
 
-/// The copy counts as caught up if the target receives a marker within this time.
+/// The copy counts as caught up if the target receives a marker within this time, or within the
+/// job's write pause limit if that is longer.
 const CAUGHT_UP_THRESHOLD_MS: u64 = 500;
 /// The cutover starts after this many consecutive prompt markers. The copies advance
 /// only while they wait for a marker, so each wait leaves a backlog in proportion to its duration.
-const PROMPT_MARKERS_BEFORE_CUTOVER: u32 = 3;
+const PROMPT_MARKERS_BEFORE_CUTOVER: usize = 3;
 /// The move is aborted if the copy has not caught up after this long.
 const CATCH_UP_TIMEOUT_MS: u64 = 60 * 60 * 1_000;
 /// The cap on the exponential backoff between verification or cutover attempts.
@@ -57,8 +58,8 @@ pub struct PhaseProgress {
     pub markers: BTreeMap<GroupId, u64>,
     /// True until `markers` have arrived on every target.
     pub awaits_markers: bool,
-    /// The number of consecutive times that the markers arrived promptly.
-    pub prompt_markers: u32,
+    /// The time that each round of markers took to arrive, since the last failure or repeated wait.
+    pub marker_delays_ms: Vec<u64>,
     /// The sources' checksums as of `markers`.
     pub source_checksums: Option<Vec<TableChecksum>>,
     /// The targets' checksums as of `markers`. `None` until the targets have computed them.
@@ -123,8 +124,11 @@ impl PhaseProgress {
             }
             MoveOperation::CatchUp => {
                 // The duration of this command measures the delay only if it was the first wait.
-                let is_prompt = !self.marker_was_late && elapsed_ms <= CAUGHT_UP_THRESHOLD_MS;
-                self.prompt_markers = if is_prompt { self.prompt_markers + 1 } else { 0 };
+                if self.marker_was_late {
+                    self.marker_delays_ms.clear();
+                } else {
+                    self.marker_delays_ms.push(elapsed_ms);
+                }
                 self.awaits_markers = false;
             }
             MoveOperation::ChecksumSource => {
@@ -157,8 +161,14 @@ impl PhaseProgress {
 
         self.marker_was_late |= operation == MoveOperation::CatchUp;
         // The copy falls behind until the retry.
-        self.prompt_markers = 0;
+        self.marker_delays_ms.clear();
         self.last_failure = Some(reason);
+    }
+
+    /// Returns the number of consecutive times that the latest markers arrived promptly.
+    fn prompt_markers(&self, max_write_pause_ms: u32) -> usize {
+        let threshold_ms = CAUGHT_UP_THRESHOLD_MS.max(u64::from(max_write_pause_ms));
+        self.marker_delays_ms.iter().rev().take_while(|delay_ms| **delay_ms <= threshold_ms).count()
     }
 
     /// Returns the error that aborts a move before its switch, if there is one.
@@ -245,7 +255,7 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     let started_ms = progress.first_wait_ended_ms.unwrap_or(progress.phase_ms);
     if progress.phase_ms.saturating_sub(started_ms) > CATCH_UP_TIMEOUT_MS {
         return abort(
-            "the target failed to catch up with the source; retry when the shard has fewer writes".to_owned(),
+            "the target failed to catch up with the source; retry with fewer writes or a longer write pause".to_owned(),
         );
     }
 
@@ -263,7 +273,7 @@ fn catching_up_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
     }
 
     let required = if job.verified { PROMPT_MARKERS_BEFORE_CUTOVER } else { 1 };
-    if progress.prompt_markers < required {
+    if progress.prompt_markers(job.max_write_pause_ms) < required {
         return MoveStep::Execute(MoveSide::Source, MoveOperation::WriteMarker);
     }
 

@@ -57,6 +57,18 @@ fn cutover_requires_consecutive_prompt_markers() {
 }
 
 #[test]
+fn longer_write_pause_admits_slower_markers() {
+    let job = MoveJob { max_write_pause_ms: 2_000, ..spread(&JOB_PHASES[..6]) };
+    let mut progress = PhaseProgress::default();
+
+    for delay_ms in [2_001, 900, 900, 900] {
+        assert_eq!(execute(&job, &mut progress, 5), MoveOperation::WriteMarker);
+        assert_eq!(execute(&job, &mut progress, delay_ms), MoveOperation::CatchUp);
+    }
+    assert_eq!(next_step(&job, &progress), advance_to(MovePhase::Fencing));
+}
+
+#[test]
 fn failed_cutover_restores_sources_before_it_contacts_targets() {
     let job = spread(&[&JOB_PHASES[..7], &[MovePhase::CatchingUp]].concat());
     let mut progress = PhaseProgress::default();

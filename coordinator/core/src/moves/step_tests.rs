@@ -235,14 +235,14 @@ fn marker_missed_by_first_wait_counts_as_late() {
     write_marker(&mut progress);
     progress.record_response(wait, side_response(MoveResponse::pending(None)), 1_000);
     progress.record_response(wait, done(), 3);
-    assert_eq!(progress.prompt_markers, 0, "the first wait took a second");
+    assert_eq!(progress.prompt_markers(500), 0, "the first wait took a second");
     write_marker(&mut progress);
     progress.record_failure(wait, "no response".to_owned(), 90_000);
     progress.record_response(wait, done(), 3);
-    assert_eq!(progress.prompt_markers, 0);
+    assert_eq!(progress.prompt_markers(500), 0);
     write_marker(&mut progress);
     progress.record_response(wait, done(), 3);
-    assert_eq!(progress.prompt_markers, 1);
+    assert_eq!(progress.prompt_markers(500), 1);
 }
 
 #[test]
