@@ -189,6 +189,8 @@ create or replace trigger atoll_deleted after delete on "s0003_g2"."memories" re
 alter table "s0003_g2"."memories" enable trigger atoll_deleted;
 create or replace trigger atoll_deleted_by_replication after delete on "s0003_g2"."memories" for each row execute function atoll.record_deletes();
 alter table "s0003_g2"."memories" enable replica trigger atoll_deleted_by_replication;
+create or replace trigger atoll_key_changed after update of namespace, key on "s0003_g2"."memories" for each row when (old.namespace <> new.namespace or old.key <> new.key) execute function atoll.record_deletes();
+alter table "s0003_g2"."memories" enable always trigger atoll_key_changed;
 create or replace trigger atoll_truncated after truncate on "s0003_g2"."memories" for each statement execute function atoll.record_truncate();
 alter table "s0003_g2"."memories" enable always trigger atoll_truncated;
 create index "_memories_created" on "s0003_g2"."memories" (namespace, created_at, key);

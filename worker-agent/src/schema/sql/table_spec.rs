@@ -61,7 +61,7 @@ const REJECT_TRUNCATE: TriggerSpec = TriggerSpec {
 /// The triggers of a collection's table. All but the first let agents find changed and deleted rows.
 /// An administrator's logical replication fires only row-level triggers in mode `always`
 /// or `replica`.
-const COLLECTION_TRIGGERS: [TriggerSpec; 5] = [
+const COLLECTION_TRIGGERS: [TriggerSpec; 6] = [
     REJECT_TRUNCATE,
     SET_WRITTEN,
     TriggerSpec {
@@ -75,6 +75,14 @@ const COLLECTION_TRIGGERS: [TriggerSpec; 5] = [
         events: "after delete",
         action: "for each row execute function atoll.record_deletes()",
         mode: "replica",
+    },
+    // Only manual SQL changes a row's primary key. That counts as a delete of the old key.
+    TriggerSpec {
+        name: "atoll_key_changed",
+        events: "after update of namespace, key",
+        action: "for each row when (old.namespace <> new.namespace or old.key <> new.key) \
+                 execute function atoll.record_deletes()",
+        mode: "always",
     },
     TriggerSpec {
         name: "atoll_truncated",

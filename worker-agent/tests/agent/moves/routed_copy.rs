@@ -176,6 +176,39 @@ async fn large_rows_are_copied_in_small_batches() {
     job.agent.stop();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn manual_change_of_a_primary_key_reaches_the_copy() {
+    let fixture = WorkerFixture::new("routed-key-change").await;
+    let job = Job::start(&fixture, &[1], vec![(1, ShardRange::initial(ShardId(1)))]).await;
+    job.sql(&insert("s0001_g1", "tenant", 1, 2)).await;
+    job.copy_rows().await;
+
+    job.sql("update s0001_g1.memories set key = 'renamed' where key = '1'").await;
+    job.sql("update s0001_g1.memories set namespace = 'other' where key = '2'").await;
+    job.cut_over(12).await;
+
+    let expected = "values ('tenant', 'renamed'), ('other', '2')";
+    job.assert_same_rows("select namespace, key from s0001_g3.memories", expected).await;
+    job.agent.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn truncate_prevents_the_cutover_only_if_it_follows_the_first_marker() {
+    let fixture = WorkerFixture::new("routed-truncate").await;
+    let job = Job::start(&fixture, &[1], vec![(1, ShardRange::initial(ShardId(1)))]).await;
+    let truncate = "set local session_replication_role = replica; truncate s0001_g1.memories";
+    job.sql(truncate).await;
+    job.copy_rows().await;
+    job.run(12, MoveOperation::WriteMarker, None).await;
+
+    job.sql(truncate).await;
+
+    let fence = MoveOperation::Fence { max_pause_ms: MAX_PAUSE_MS };
+    let (code, problem) = job.agent.send_command(&job.spec, 13, fence).await;
+    assert!(problem.to_string().contains("s0001_g1.memories was truncated"), "{code}: {problem}");
+    job.agent.stop();
+}
+
 /// A resharding job, and the agent that is both its source and its target.
 struct Job {
     agent: RunningAgent,

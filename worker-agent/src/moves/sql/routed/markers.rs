@@ -87,9 +87,10 @@ pub async fn check_change_tracking(session: &PgSession, spec: &MoveSpec) -> Resu
 /// # Errors
 ///
 /// Fails after a failover. The new primary may lack writes that a target has already copied. Also
-/// fails after a crash that emptied an ephemeral collection.
+/// fails after a crash that emptied an ephemeral collection, and after a `TRUNCATE`.
 pub async fn write(session: &PgSession, spec: &MoveSpec, exported: Option<&ExportedSnapshot>) -> Result<u64, PgError> {
     sentinel::check(session, spec).await?;
+    check_not_truncated(session, spec).await?;
 
     let statement = include_str!("write_marker.sql").replace("{markers}", &marker_table(spec));
     let snapshot = exported.map(|exported| exported.snapshot.as_str());
@@ -98,6 +99,18 @@ pub async fn write(session: &PgSession, spec: &MoveSpec, exported: Option<&Expor
 
     let failed_over = || failed("a source failed over during the job: start the job again".to_owned());
     row.map(|row| from_bigint(row.get(0))).ok_or_else(failed_over)
+}
+
+/// Fails if an administrator has truncated a source's table since the first marker. `TRUNCATE` writes
+/// no tombstones, so the copies would keep the rows.
+async fn check_not_truncated(session: &PgSession, spec: &MoveSpec) -> Result<(), PgError> {
+    let statement = include_str!("truncated_table.sql").replace("{markers}", &marker_table(spec));
+    let tables = source_tables(spec);
+    let row = session.query_opt("look for a truncated table", &statement, &[&tables, &to_bigint(FIRST_MARKER)]).await?;
+    let Some(row) = row else { return Ok(()) };
+
+    let table: String = row.get(0);
+    Err(failed(format!("table {table} was truncated during the job: start the job again")))
 }
 
 /// Begins a read-only transaction and exports its snapshot.
