@@ -38,17 +38,21 @@ pub(super) async fn execute(
     let worker = &*executor.worker;
     let archiver = executor.archiver.as_deref();
 
+    let grows_copies = matches!(
+        command.operation,
+        MoveOperation::CreateCopy | MoveOperation::CopyRows | MoveOperation::BuildIndexes | MoveOperation::CatchUp
+    );
+    if grows_copies {
+        check_disk_reserve(worker.status.disk(&worker.config))?;
+    }
+
     match command.operation {
         MoveOperation::CreateCopy => {
             check_archive_works(archiver)?;
-            check_disk_reserve(worker.status.disk(&worker.config))?;
-
             resources.copier.prepare(worker, session, spec).await?;
             Ok(MoveResponse::done())
         }
         MoveOperation::CopyRows => {
-            check_disk_reserve(worker.status.disk(&worker.config))?;
-
             let is_complete = resources.copier.copy_for(worker, session, spec, WAIT_TIMEOUT).await?;
             worker.status.set_move_progress(copies::progress(session, spec).await?);
             if !is_complete {
