@@ -342,6 +342,7 @@ fn is_interruptible(command: &MoveCommand) -> bool {
         command.operation,
         MoveOperation::CreateCopy
             | MoveOperation::CopyRows
+            | MoveOperation::BuildIndexes
             | MoveOperation::CatchUp
             | MoveOperation::ChecksumSource
             | MoveOperation::ChecksumCopy

@@ -65,6 +65,7 @@ pub(super) async fn execute(
         MoveOperation::BuildIndexes => {
             build_indexes(executor, &mut resources.connections, session, spec).await?;
 
+            // Searches need the agent's own indexes from the switch on. A cancellation ends this wait.
             for schema in copies::find_all(session, spec).await? {
                 worker.indexes.wait_until_built(&schema, spec.collections.iter()).await;
             }
