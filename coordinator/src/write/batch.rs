@@ -1,5 +1,5 @@
-//! Batch writes. Entries are grouped by shard, and each shard is written concurrently in its own
-//! transaction.
+//! Batch writes. Entries are grouped by shard, and each shard is written concurrently in one
+//! transaction, which small writes of other requests may share.
 
 use super::backpressure::throttle_batch;
 use super::capacity::have_committed;

@@ -1,4 +1,4 @@
-//! Reserves the memory that a write needs in addition to its body.
+//! Estimates the memory that a write needs in addition to its body.
 
 use atoll_core::search::sample::map_bytes;
 use atoll_fairness::MemorySize;

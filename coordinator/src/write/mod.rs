@@ -27,7 +27,7 @@
 //! A *reference* collection has a full copy on every group. Its writes take the *writer lock* before
 //! step 2. Before the response, each other copy has the write or is marked stale. See `reference`.
 //!
-//! A *cutover* is the end of a move, during which the shard rejects writes (it is *fenced*).
+//! A *cutover* is the end of a move, during which the shard is *fenced*: writes wait, and are retried.
 //!
 //! [`Writer`] and [`Importer`] prepare the requests. They do not call each other, and share 3 types,
 //! which are independent of one another:

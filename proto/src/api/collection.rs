@@ -32,7 +32,7 @@ pub enum Durability {
     /// The write is flushed to disk on the primary only.
     Local,
     /// Entries are stored in an unlogged table, and are lost if PostgreSQL crashes. They are not
-    /// replicated to standbys or copied by shard moves.
+    /// replicated to standbys.
     Ephemeral,
 }
 

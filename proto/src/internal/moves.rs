@@ -157,7 +157,7 @@ pub enum MoveOperation {
     /// Target: only record the fencing token, so that no delayed `CatchUp` can advance the copy.
     FreezeCopy,
     /// Source: export a snapshot, store it in a marker, and checksum the tables in it. Returns the
-    /// marker and the checksums. Writes continue.
+    /// marker and the checksums. Writes continue. The snapshot lives until the source's next command.
     ChecksumSource,
     /// Target: catch up to exactly the exported snapshots, and checksum the copy.
     ChecksumCopy,

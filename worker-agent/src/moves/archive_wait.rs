@@ -51,8 +51,8 @@ pub(super) fn copy_response(coverage: ArchiveCoverage) -> Result<MoveResponse, M
     Ok(MoveResponse::pending(Some(reason.to_owned())))
 }
 
-/// Returns the response after the switch. A long wait counts as a failure, so that the leader continues
-/// with the rest of the cleanup and releases the source's replication slot.
+/// Returns the response after the switch. A missing backup or a failing archive counts as a failure, so
+/// that the leader continues with the rest of the cleanup, and the source purges its tombstones again.
 pub(super) fn takeover_response(coverage: ArchiveCoverage) -> Result<MoveResponse, MoveCommandError> {
     let cause = match coverage {
         ArchiveCoverage::Restorable => return Ok(MoveResponse::done()),

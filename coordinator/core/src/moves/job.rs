@@ -82,6 +82,7 @@ pub enum CleanupItem {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PhaseResult {
     pub write_pause_ms: Option<u32>,
+    /// Set only by a successful verification, so it also marks the job as verified.
     pub rows: Option<u64>,
     pub error: Option<String>,
 }

@@ -14,8 +14,6 @@ pub struct SideResponse {
     pub markers: BTreeMap<GroupId, u64>,
     /// Each table's total over all groups. `None` unless every group returned checksums.
     pub checksums: Option<Vec<TableChecksum>>,
-    /// The first reason for waiting that a group returned.
-    pub wait_reason: Option<String>,
 }
 
 impl SideResponse {
@@ -27,14 +25,13 @@ impl SideResponse {
         let mut side = Self { done: true, checksums: Some(Vec::new()), ..Self::default() };
 
         for (group, result) in results {
-            let MoveResponse { done, marker, checksums, wait_reason, lock_held_ms: _ } = result?;
+            let MoveResponse { done, marker, checksums, wait_reason: _, lock_held_ms: _ } = result?;
 
             side.done &= done;
             if let Some(marker) = marker {
                 side.markers.insert(group, marker);
             }
             side.checksums = side.checksums.zip(checksums).map(|(earlier, later)| [earlier, later].concat());
-            side.wait_reason = side.wait_reason.or(wait_reason);
         }
 
         side.checksums = side.checksums.map(total_per_table).transpose()?;
@@ -82,7 +79,7 @@ mod tests {
         let pending = Ok(MoveResponse::pending(Some("copying".to_owned())));
         assert!(combine([done.clone(), done.clone()]).unwrap().done);
         let side = combine([done.clone(), pending.clone(), done.clone()]).unwrap();
-        assert_eq!((side.done, side.wait_reason.as_deref()), (false, Some("copying")));
+        assert!(!side.done);
         assert_eq!(combine([done, pending, Err("down".to_owned())]), Err("down".to_owned()));
     }
 

@@ -74,7 +74,7 @@ pub struct PhaseProgress {
     pub failing_ms: u64,
     /// True if a wait for `markers` has failed or returned before they arrived.
     pub marker_was_late: bool,
-    /// The latest error, or the latest reason that an agent gave for waiting.
+    /// The latest error.
     pub last_failure: Option<String>,
     /// An error that a retry cannot fix. It aborts the move unless the shard has switched.
     pub permanent_failure: Option<String>,
@@ -102,9 +102,8 @@ impl PhaseProgress {
     /// Records a side's response to an operation. Any response ends a run of failures, even if the
     /// operation is still pending.
     pub fn record_response(&mut self, operation: MoveOperation, response: SideResponse, elapsed_ms: u64) {
-        let SideResponse { done, markers, checksums, wait_reason } = response;
+        let SideResponse { done, markers, checksums } = response;
 
-        self.last_failure = wait_reason.or(self.last_failure.take());
         self.failures = 0;
         self.failing_ms = 0;
 
@@ -289,8 +288,8 @@ fn describe_exhausted_attempts(job: &MoveJob) -> String {
     }
 
     format!(
-        "the cutover was aborted {attempts} times: another session holds locks on the tables, or the write pause \
-         would exceed {max_write_pause_ms} ms"
+        "the cutover was aborted {attempts} times: the leader's log has the causes. Usually another session \
+         holds locks on the tables, or the write pause would exceed {max_write_pause_ms} ms"
     )
 }
 

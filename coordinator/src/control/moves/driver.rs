@@ -27,6 +27,7 @@
 //! - Before the cutover, the command or the verification is retried, up to a limit that aborts the move.
 //! - In the cutover, one failure or an exceeded write pause ends the attempt. The leader commits
 //!   `CatchingUp` before it undoes the renames, so that the catalog rejects a late `Switching`.
+//!   A retired source stays unavailable until its agent and its server can commit that undo.
 //! - After the switch, the move never rolls back. Cleanup is retried until the server returns.
 
 use super::write_pause::WritePauseTracker;
@@ -56,7 +57,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 /// move or the other groups. The agent continues a slower operation, and the command is sent again.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for index builds, checksums and a catch-up, whose duration depends on the
-/// amount of data. When the command is sent again, the agent resumes the work.
+/// amount of data. When the command is sent again, the agent repeats only uncommitted work.
 const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 /// Interval between checks of the agent's health during a long command.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(10);

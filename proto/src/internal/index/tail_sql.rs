@@ -1,6 +1,6 @@
 //! The SQL condition for the rows that a [`Cursor`](super::Cursor) does not cover: its *tail*.
 //!
-//! Searches, index updates, quota accounting and resharding all find changed rows with it. It applies
+//! Searches, index updates, quota accounting and moves all find changed rows with it. It applies
 //! to any table whose `written` column holds the writing transaction's ID. Index scans on that column
 //! depend on the condition's exact form.
 //!

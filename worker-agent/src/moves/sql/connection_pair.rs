@@ -1,8 +1,8 @@
 //! Two extra connections per move.
 //!
 //! On the source, one locks the shard while the other writes the final marker. The source opens them
-//! when the move starts, so the cutover need not wait for a backend to start. The target uses both
-//! to build its indexes, and to checksum and analyze its copies.
+//! when the move starts, so the first cutover need not wait for a backend to start. The target uses
+//! both to build its indexes, and to checksum and analyze its copies.
 
 use super::sessions::{STATEMENT_TIMEOUT, connect};
 use crate::postgres::error::PgError;

@@ -130,11 +130,6 @@ impl CopyIndexPlan {
         Ok(())
     }
 
-    /// Returns the copies' schemas.
-    pub fn schemas(&self) -> &[String] {
-        &self.schemas
-    }
-
     /// Returns the schema, collection and row count of each table with an HNSW index. A `vchordrq`
     /// index is omitted, because its first scan reads all its codes anyway.
     pub fn hnsw_tables(&self) -> impl Iterator<Item = (&str, &DesiredCollection, u64)> {

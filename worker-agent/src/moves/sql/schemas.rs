@@ -100,7 +100,7 @@ pub async fn take_over(session: &PgSession, spec: &MoveSpec, phase_version: Cata
 }
 
 /// Waits up to `timeout` for any standby to flush all WAL committed so far. Returns false if none
-/// has. Returns true at once if replication is synchronous or there is no standby.
+/// has. Returns true at once if replication is synchronous or no standby is connected.
 ///
 /// The source soon drops its schema, so promoting a standby that lacks the takeover would lose the
 /// entire shard.

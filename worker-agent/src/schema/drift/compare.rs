@@ -104,7 +104,7 @@ impl TableComparison<'_> {
         }
 
         if !actual.default_replica_identity {
-            let difference = "has another replica identity, so writes can fail during a move".to_owned();
+            let difference = "has another replica identity, so writes can fail if a publication includes it".to_owned();
             self.push_manual(difference, "run `alter table … replica identity default`");
         }
 

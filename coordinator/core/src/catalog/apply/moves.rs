@@ -156,8 +156,8 @@ impl Catalog {
     /// Aborts the started moves from or to a group whose primary has changed. A new primary may
     /// lack writes that the target has copied, or rows that the copy committed asynchronously.
     ///
-    /// A move that has already switched continues, because standbys acknowledged all that it still
-    /// needs.
+    /// A move that has already switched continues, and keeps its retired schemas until the target's
+    /// primary confirms the takeover.
     pub(super) fn abort_moves_involving(&mut self, version: u64, group: GroupId) {
         let cause = format!("the primary of group {} changed", self.group_name(group));
         self.abort_moves(version, &cause, |job| job.involves_group(group));

@@ -12,6 +12,9 @@
 //! marker's snapshot does not see. No other key has changed since that marker, so the copies then
 //! equal the later snapshot, provided that it is no older than any that was read before.
 //!
+//! Each row's column `written` holds the ID of its last writer, and triggers write the tombstones to
+//! `atoll.deleted_rows`. See `server/bookkeeping.sql` and [`crate::schema::sql::table_spec`].
+//!
 //! [`markers`] is the source's side. On a target, `copier` drives `batch` over the connections in
 //! [`readers`], and commits the rows together with the [`progress`]. Both sides check the
 //! [`sentinel`].
