@@ -11,7 +11,7 @@ use super::error::MoveCommandError;
 use super::executor::{HeldFence, MoveExecutor, MoveResources};
 use crate::moves::sql::fence::WriteFence;
 use crate::moves::sql::routed::markers;
-use crate::moves::sql::{checksum, copies, schemas};
+use crate::moves::sql::{STATEMENT_TIMEOUT, checksum, copies, schemas};
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::{foreign_objects, move_records};
@@ -34,13 +34,10 @@ pub(super) async fn execute(
         MoveOperation::PrepareSource => {
             check_no_foreign_objects(executor, session, spec).await?;
             markers::start(session, spec).await?;
-
-            resources.connections.preconnect(&executor.worker, spec).await;
             Ok(MoveResponse::done())
         }
         MoveOperation::WriteMarker => {
-            markers::check_change_tracking(session, spec).await?;
-            let marker = markers::write(session, spec, None).await?;
+            let marker = write_marker(executor, resources, spec).await?;
 
             let lag_bytes = move_records::lag_bytes(session, spec.id).await?;
             executor.worker.status.set_move_lag(spec.id, lag_bytes);
@@ -81,6 +78,19 @@ pub(super) async fn execute(
             Err(MoveCommandError::NotReady { reason: "the command is not a source operation".to_owned() })
         }
     }
+}
+
+/// Writes a marker on the fence's connections. Markers precede every cutover attempt, so no attempt
+/// spends its write pause limit on connecting, or on filling a new backend's caches.
+async fn write_marker(executor: &MoveExecutor, resources: &mut MoveResources, spec: &MoveSpec) -> Result<u64, PgError> {
+    let [lock_session, marker_session] =
+        resources.connections.take(&executor.worker, spec, [STATEMENT_TIMEOUT; 2]).await?;
+
+    markers::check_change_tracking(&lock_session, spec).await?;
+    let marker = markers::write(&marker_session, spec, None).await?;
+
+    resources.connections.store([lock_session, marker_session]);
+    Ok(marker)
 }
 
 /// Fails if a source has objects that the move would not copy.

@@ -1,15 +1,13 @@
 //! Two extra connections per move.
 //!
-//! On the source, one locks the shard while the other writes the final marker. The source opens them
-//! when the move starts, so the first cutover need not wait for a backend to start. The target uses
+//! On the source, one locks the shard while the other writes the final marker. The target uses
 //! both to build its indexes, and to checksum and analyze its copies.
 
-use super::sessions::{STATEMENT_TIMEOUT, connect};
+use super::sessions::connect;
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;
-use atoll_proto::error_chain;
 use atoll_proto::internal::moves::MoveSpec;
 use std::time::Duration;
 
@@ -18,17 +16,6 @@ use std::time::Duration;
 pub struct ConnectionPair([IdleConnection; 2]);
 
 impl ConnectionPair {
-    /// Opens the connections ahead of time. A failure is only logged, because `take` connects
-    /// again.
-    pub async fn preconnect(&mut self, worker: &WorkerContext, spec: &MoveSpec) {
-        match self.take(worker, spec, [STATEMENT_TIMEOUT; 2]).await {
-            Ok(sessions) => self.store(sessions),
-            Err(error) => {
-                tracing::debug!(id = %spec.id, error = error_chain(&error), "failed to connect ahead of time")
-            }
-        }
-    }
-
     /// Returns both sessions, with their settings reset and the given statement timeouts. Zero
     /// disables a timeout.
     pub async fn take(

@@ -78,7 +78,8 @@ async fn move_connections_are_reused_until_the_agent_loses_the_server() {
                        order by backend_start desc limit 1";
         owner.query_one("find the move's newest backend", newest, &[]).await.unwrap().get::<_, i32>(0)
     };
-    let before = execute(MoveOperation::PrepareSource).await;
+    execute(MoveOperation::PrepareSource).await;
+    let before = execute(MoveOperation::WriteMarker).await;
     assert_eq!(execute(MoveOperation::WriteMarker).await, before);
     let move_pids = async || {
         let statement =
@@ -102,6 +103,12 @@ async fn move_connections_are_reused_until_the_agent_loses_the_server() {
         owner.query("list open transactions", in_transaction, &[]).await.unwrap().is_empty(),
         "idle move connections must not hold snapshots"
     );
+
+    // A rollback discards the connections. The next marker opens all 3 for the next cutover attempt.
+    execute(MoveOperation::UndoRetire).await;
+    let after_rollback = move_pids().await;
+    let before = execute(MoveOperation::WriteMarker).await;
+    assert_eq!(move_pids().await.iter().filter(|pid| !after_rollback.contains(pid)).count(), 3);
 
     // After a disconnect, the agent may reach a different server. It must therefore replace the
     // move's connection, even though that connection still works.
