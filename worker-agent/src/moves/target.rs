@@ -54,6 +54,7 @@ pub(super) async fn execute(
         }
         MoveOperation::CopyRows => {
             let is_complete = resources.copier.copy_for(worker, session, spec, WAIT_TIMEOUT).await?;
+            copies::flush_statistics(session).await?;
             worker.status.set_move_progress(copies::progress(session, spec).await?);
             if !is_complete {
                 return Ok(MoveResponse::pending(None));

@@ -86,6 +86,12 @@ pub async fn find_all(session: &PgSession, spec: &MoveSpec) -> Result<Vec<String
     Ok(schemas)
 }
 
+/// Makes [`progress`] count the rows that this session has just committed. PostgreSQL otherwise
+/// publishes a session's statistics at most once per second.
+pub async fn flush_statistics(session: &PgSession) -> Result<(), PgError> {
+    session.run("publish a copy's statistics", "select pg_stat_force_next_flush()").await
+}
+
 /// Returns the estimated row count and the size in bytes of this group's copies.
 pub async fn progress(session: &PgSession, spec: &MoveSpec) -> Result<MoveProgress, PgError> {
     let statement = "select coalesce(sum(s.n_live_tup), 0)::bigint,
