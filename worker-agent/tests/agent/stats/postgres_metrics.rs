@@ -80,6 +80,11 @@ async fn metrics_match_the_reference_and_reflect_server_activity() {
     let disk = |name| sample_value(&samples, name).unwrap();
     assert!(disk("postgres_disk_bytes") >= disk("postgres_disk_free_bytes"));
 
+    // Autovacuum could remove the dead rows before a scrape counts them.
+    let owner = fixture.owner_options().connect(Duration::ZERO).await.unwrap();
+    owner.run("disable autovacuum", "alter system set autovacuum = off").await.unwrap();
+    owner.run("reload the configuration", "select pg_reload_conf()").await.unwrap();
+
     // Produce dead rows, sequential scans and index scans. The planner scans a small table
     // sequentially unless `enable_seqscan` is off.
     let client = fixture.connect_as_coordinator().await;
@@ -119,7 +124,6 @@ async fn metrics_match_the_reference_and_reflect_server_activity() {
     wait_for_metric(&agent, "postgres_locks_waiting", |locks| locks == 0.0).await;
 
     // An inactive replication slot retains WAL.
-    let owner = fixture.owner_options().connect(Duration::ZERO).await.unwrap();
     let slot = "select pg_create_physical_replication_slot('forgotten', true)";
     owner.query("create a replication slot", slot, &[]).await.unwrap();
     client.batch_execute(&insert.replace("'k'", "'x'")).await.unwrap();
