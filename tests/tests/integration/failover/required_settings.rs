@@ -118,7 +118,9 @@ async fn overridden_settings_are_corrected_and_lose_no_acknowledged_write() {
     write_entries(&group.client, "c", &mut acknowledged).await;
     group.crash_primary().await;
     assert_no_lost_writes(&group.client, "c", &acknowledged).await;
-    group.finish(&["import ended early"]).await;
+
+    // A write with a deadline of 200 ms can expire while the pool opens its connection.
+    group.finish(&["import ended early", "timed out waiting for a connection"]).await;
 }
 
 async fn commit_released_by_alter_system_is_not_acknowledged(group: &GroupFixture) {
