@@ -154,10 +154,11 @@ impl SettingsMonitor<'_> {
     }
 
     fn correct_files(&self, overrides: &[OverriddenSetting]) {
-        let restored = self.replica.restore_config().unwrap_or_else(|error| {
+        let edited_names = self.replica.restore_config().unwrap_or_else(|error| {
             tracing::debug!(error = error_chain(&error), "failed to restore atoll.replica.conf");
-            false
+            None
         });
+        let restored = edited_names.is_some();
 
         let standbys_overridden = restored || overrides.iter().any(|one| one.name == "synchronous_standby_names");
         let mode = ReloadMode::Running { standbys_overridden };
@@ -173,8 +174,13 @@ impl SettingsMonitor<'_> {
             self.replica.reload();
         }
 
+        // An edit of the agent's file can be undone before any check has found it in effect.
+        let source = self.enforcer.layout.replica_settings_file().display().to_string();
+        let undone =
+            edited_names.into_iter().flatten().map(|name| IssueKind::SettingOverride { name, source: source.clone() });
+
         // An effective override counts as corrected only when the next check confirms it.
-        for issue in corrections.removed {
+        for issue in undone.chain(corrections.removed) {
             if overrides.iter().all(|one| one.issue() != issue) {
                 self.worker.status.issues.record_correction(issue);
             }

@@ -407,19 +407,21 @@ impl ReplicaServer {
         Ok(())
     }
 
-    /// Undoes a manual edit of `atoll.replica.conf`. Returns true if there was one. Does nothing
-    /// until this process has written the file.
-    pub(crate) fn restore_config(&self) -> Result<bool, ReplicaError> {
+    /// Undoes a manual edit of `atoll.replica.conf`. Returns the names of the settings that it had
+    /// changed, or `None` without an edit. Does nothing until this process has written the file.
+    pub(crate) fn restore_config(&self) -> Result<Option<Vec<String>>, ReplicaError> {
         let written = self.written_config.lock();
-        let Some(text) = &*written else { return Ok(false) };
+        let Some(text) = &*written else { return Ok(None) };
 
         let path = self.layout.replica_settings_file();
-        if std::fs::read(&path).is_ok_and(|on_disk| on_disk == text.as_bytes()) {
-            return Ok(false);
+        let on_disk = std::fs::read_to_string(&path).ok();
+        if on_disk.as_ref() == Some(text) {
+            return Ok(None);
         }
 
         self.write_file(path, text)?;
-        Ok(true)
+        let names = on_disk.map(|edited| settings::changed_names(text, &edited));
+        Ok(Some(names.unwrap_or_default()))
     }
 
     /// Signals the server to reload its configuration, if it is running.

@@ -188,6 +188,14 @@ pub(super) fn address_of(
     servers.get(&worker).ok_or(ReplicaError::NotReady("the primary's address is not known yet"))
 }
 
+/// Returns the names of the settings whose line in `rendered` is missing from `edited`.
+pub(super) fn changed_names(rendered: &str, edited: &str) -> Vec<String> {
+    let edited_lines: BTreeSet<&str> = edited.lines().collect();
+    let missing = rendered.lines().filter(|line| !edited_lines.contains(line));
+
+    missing.filter_map(|line| line.split_once(" = ")).map(|(name, _)| name.to_owned()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -214,6 +222,14 @@ mod tests {
                 .render(TIMING, 1_024)
                 .contains("synchronous_standby_names = 'ANY 1 (atoll_nobody)'\n")
         );
+    }
+
+    #[test]
+    fn edited_setting_is_named() {
+        let rendered = ReplicaConfig::Detached.render(TIMING, 1_024);
+        let edited = rendered.replace("synchronous_standby_names = ", "synchronous_standby_names = '' # ");
+
+        assert_eq!(changed_names(&rendered, &edited), ["synchronous_standby_names"]);
     }
 
     #[test]
