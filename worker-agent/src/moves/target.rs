@@ -11,6 +11,7 @@ use super::error::MoveCommandError;
 use super::executor::{MoveExecutor, MoveResources};
 use crate::moves::sql::connection_pair::ConnectionPair;
 use crate::moves::sql::indexes::CopyIndexPlan;
+use crate::moves::sql::standbys::{self, StandbyProgress};
 use crate::moves::sql::{NO_TIMEOUT, STATEMENT_TIMEOUT, checksum, copies, prewarm, routed, schemas};
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
@@ -155,8 +156,30 @@ async fn drop_progress(
         return Err(missing_takeover(spec));
     }
 
+    check_takeover_is_replicated(executor, session).await?;
+
     let coverage = resources.archive_wait.wait(executor.archiver.as_deref(), session, command.phase_version).await?;
     takeover_response(coverage)
+}
+
+/// Fails if this server has standbys, connected or not, and none of them has the takeover. After a
+/// failure, the leader continues with the rest of the cleanup, and repeats this command later.
+async fn check_takeover_is_replicated(executor: &MoveExecutor, session: &PgSession) -> Result<(), MoveCommandError> {
+    let lists_standbys = executor.worker.config.postgres.endpoints.len() > 1;
+
+    let remedy = match standbys::wait_for_flush(session, WAIT_TIMEOUT).await? {
+        StandbyProgress::Lagging => "check the standbys' disks and network".to_owned(),
+        StandbyProgress::NoneConnected { inactive_slot: Some(slot) } => {
+            format!("start a standby, or drop the replication slot `{slot}` if its standby no longer exists")
+        }
+        StandbyProgress::NoneConnected { inactive_slot: None } if lists_standbys => {
+            "start a standby, or remove those that no longer exist from postgres.endpoints".to_owned()
+        }
+        StandbyProgress::NoneConnected { inactive_slot: None } | StandbyProgress::Replicated => return Ok(()),
+    };
+
+    let reason = format!("the source keeps its rows until a standby of the target has the shard: {remedy}");
+    Err(MoveCommandError::NotReady { reason })
 }
 
 /// Ends a job whose copy would use the disk reserve. `disk` is `None` for an external server.
@@ -169,10 +192,10 @@ fn check_disk_reserve(disk: Option<DiskSpace>) -> Result<(), MoveCommandError> {
     Err(MoveCommandError::Impossible { reason })
 }
 
-/// Responds as pending if the server's standbys are asynchronous, and none catches up within `timeout`.
+/// Responds as pending if asynchronous standbys are connected, and none catches up within `timeout`.
 async fn wait_for_standby(session: &PgSession, timeout: Duration) -> Result<MoveResponse, MoveCommandError> {
-    let is_replicated = schemas::wait_for_async_standby(session, timeout).await?;
-    if !is_replicated {
+    let progress = standbys::wait_for_flush(session, timeout).await?;
+    if progress == StandbyProgress::Lagging {
         return Ok(MoveResponse::pending(Some("a standby of the target must catch up".to_owned())));
     }
 

@@ -1,5 +1,4 @@
-//! Verifies that a shard moves to and from an external server while a client writes. The server has
-//! `wal_level = replica`, and Atoll's roles have no privilege for replication.
+//! Verifies moves to and from external servers.
 
 #![allow(clippy::unwrap_used)]
 
@@ -10,7 +9,7 @@ use cluster_tests::faults::injectors::Failpoint;
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::signal;
 use cluster_tests::workload::traffic::TrafficGenerator;
-use cluster_tests::{Cluster, ClusterOptions};
+use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -32,6 +31,7 @@ const LEFTOVERS_SQL: &str = "
         union all select 'right to ' || c.relname from pg_class c, aclexplode(c.relacl) a
                    where a.grantee = 'atoll_move'::regrole::oid) as leftovers (name)";
 
+/// The server has `wal_level = replica`, and a client writes throughout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shard_moves_to_and_from_a_server_without_replication_privileges() {
     let options = ClusterOptions::new("move_external").workers(1).shards(1).without_cache();
@@ -42,12 +42,7 @@ async fn shard_moves_to_and_from_a_server_without_replication_privileges() {
     let server = ExternalPostgres::create_with_limited_user(&cluster, "external", cluster.first_port() + 201).await;
     let config = server.write_agent_config(&cluster, "atoll", &[server.port()]);
     let agent_pid = cluster.start_with_config("w2", &config);
-    poll::until("the external worker to be up", TIMEOUT, async || {
-        let groups = standbys::groups(&client).await;
-        let is_up = |group: &Value| group["group"] == "g2" && group["members"][0]["up"] == true;
-        if groups.iter().any(is_up) { Ok(()) } else { Err(format!("{groups:?}")) }
-    })
-    .await;
+    wait_for_external_worker(&client).await;
 
     let writer = TrafficGenerator::start(client.clone(), |client, number| {
         client.request(Method::PUT, &entry_path("c", "n", &number.to_string())).json(&json!({"vector": [1, number]}))
@@ -85,4 +80,69 @@ async fn shard_moves_to_and_from_a_server_without_replication_privileges() {
     cluster.wait_for_clean_exit("w2").await;
     server.kill().await;
     cluster.finish(&["the agent is not responding"]).await;
+}
+
+/// The target's only standby is asynchronous and down, so its promotion would lose the shard.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn source_keeps_its_rows_until_a_standby_of_the_target_has_them() {
+    let mut cluster = Cluster::start(ClusterOptions::new("move_disconnected_standby").workers(1).shards(1)).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    client.put(&entry_path("c", "n", "k"), &json!({"vector": [1, 2]})).await.expect(201);
+
+    let ports = [201, 202].map(|offset| cluster.first_port() + offset);
+    let primary = ExternalPostgres::create_with_limited_user(&cluster, "primary", ports[0]).await;
+    let standby = primary.create_standby(&cluster, "standby", ports[1]);
+    sql::rows(&primary.dsn("atoll"), "select pg_create_physical_replication_slot('absent', true)::text").await;
+
+    let config = primary.write_agent_config(&cluster, "atoll", &ports);
+    let agent_pid = cluster.start_with_config("w2", &config);
+    wait_for_external_worker(&client).await;
+    standby.kill().await;
+
+    // A replication slot and a second endpoint each indicate a standby.
+    let id = moves::start(&client, 0, "g2").await;
+    wait_for_reason(&client, id, "replication slot `absent`").await;
+    sql::rows(&primary.dsn("atoll"), "select pg_drop_replication_slot('absent')::text").await;
+    wait_for_reason(&client, id, "postgres.endpoints").await;
+
+    let retired_keys = format!("select key from retired_{id}_s0000_g1.c");
+    assert_eq!(sql::rows(&cluster.layout().workers[0].dsn, &retired_keys).await, ["k"]);
+    assert_eq!(moves::shard_of(&client, "c", "n").await.1, "g2");
+    client.get(&entry_path("c", "n", "k")).await.expect(200);
+
+    standby.start();
+    reshard::wait_until_done(&client, id).await;
+    moves::wait_for_cleanup(&cluster, &client).await;
+
+    // The agent stops before its server, so that it has no outage to report.
+    signal(agent_pid, Signal::TERM);
+    cluster.wait_for_clean_exit("w2").await;
+    primary.kill().await;
+    standby.promote();
+
+    let shards = client.get("/v1/admin/shards").await.expect(200).json();
+    let keys = format!("select key from {}.c", shards["shards"][0]["schema"].as_str().unwrap());
+    assert_eq!(sql::rows(&standby.dsn("atoll"), &keys).await, ["k"]);
+
+    standby.kill().await;
+    cluster.finish(&["the agent is not responding"]).await;
+}
+
+async fn wait_for_reason(client: &TestClient, id: u64, reason: &str) {
+    poll::until(&format!("the move to wait because of {reason}"), TIMEOUT, async || {
+        let status = client.get(&format!("/v1/admin/moves/{id}")).await.expect(200).json();
+        let is_reported = status["waits"].as_str().is_some_and(|waits| waits.contains(reason));
+        if is_reported { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
+}
+
+async fn wait_for_external_worker(client: &TestClient) {
+    poll::until("the external worker to be up", TIMEOUT, async || {
+        let groups = standbys::groups(client).await;
+        let is_up = |group: &Value| group["group"] == "g2" && group["members"][0]["up"] == true;
+        if groups.iter().any(is_up) { Ok(()) } else { Err(format!("{groups:?}")) }
+    })
+    .await;
 }

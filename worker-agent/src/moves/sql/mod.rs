@@ -2,8 +2,9 @@
 //!
 //! In order of use: `grants` lets the targets read the sources. [`copies`] creates the target's
 //! schemas, and [`routed`] fills them. [`indexes`] and [`prewarm`] prepare the copies, and
-//! [`checksum`] verifies them. [`fence`] and [`schemas`] perform the cutover. Schemas that a restore
-//! has orphaned are handled in [`crate::schema::sql::orphans`].
+//! [`checksum`] verifies them. [`fence`] and [`schemas`] perform the cutover, and [`standbys`] waits
+//! until it is replicated. Schemas that a restore has orphaned are handled in
+//! [`crate::schema::sql::orphans`].
 //!
 //! In the *cutover*, the source blocks writes and retires (renames) its schema, and the target takes
 //! over the shard.
@@ -20,6 +21,7 @@ pub mod routed;
 pub mod schemas;
 mod sessions;
 mod spec;
+pub mod standbys;
 
 pub use sessions::{NO_TIMEOUT, STATEMENT_TIMEOUT, connect, connect_for_cleanup, terminate_sessions};
 

@@ -17,9 +17,6 @@ use crate::schema::sql::move_records::schema_exists;
 use atoll_proto::CatalogVersion;
 use atoll_proto::internal::moves::MoveSpec;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
-use std::time::{Duration, Instant};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The recorded retirement of a group's sources.
 pub struct SchemaRetirement {
@@ -97,37 +94,6 @@ pub async fn take_over(session: &PgSession, spec: &MoveSpec, phase_version: Cata
     );
     session.run(operation, &statements).await?;
     Ok(true)
-}
-
-/// Waits up to `timeout` for any standby to flush all WAL committed so far. Returns false if none
-/// has. Returns true at once if replication is synchronous or no standby is connected.
-///
-/// The source soon drops its schema, so promoting a standby that lacks the takeover would lose the
-/// entire shard.
-///
-/// # Errors
-///
-/// Fails if there are asynchronous standbys, and the agent's user may not read their positions.
-pub async fn wait_for_async_standby(session: &PgSession, timeout: Duration) -> Result<bool, PgError> {
-    let operation = "check whether a standby has a shard";
-    let flush_lsn = session.query_one(operation, "select pg_current_wal_flush_lsn()::text", &[]).await?;
-    let flush_lsn: String = flush_lsn.get(0);
-
-    let started_at = Instant::now();
-    loop {
-        let row = session.query_one(operation, include_str!("standby_progress.sql"), &[&flush_lsn]).await?;
-        if row.get("is_hidden") {
-            let reason = "the target's agent cannot see the progress of its standbys: grant pg_read_all_stats to \
-                          the agent's user";
-            return Err(PgError::CopyBlocked { reason: reason.to_owned() });
-        }
-
-        let is_replicated: bool = row.get("is_replicated");
-        if is_replicated || started_at.elapsed() >= timeout {
-            return Ok(is_replicated);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }
 
 /// Returns true if this server has recorded the move's takeover.

@@ -1,9 +1,19 @@
--- Checks whether an asynchronous standby has flushed the LSN $1. Ignores clients that cannot be promoted:
--- logical subscribers, and WAL archivers, which replay nothing.
-select current_setting('synchronous_standby_names') <> ''
-       or coalesce(bool_or(flush_lsn >= $1::text::pg_lsn) filter (where replay_lsn is not null), true) as is_replicated,
+-- Checks whether an asynchronous standby has flushed the LSN $1, which defaults to this server's flush position.
+-- Ignores clients that cannot be promoted: logical subscribers, and WAL archivers, which replay nothing.
+with senders as (
+    select flush_lsn, replay_lsn
+      from pg_stat_replication r
+     where not exists (select from pg_replication_slots s where s.active_pid = r.pid and s.slot_type = 'logical')
+)
+select lsn::text,
+       current_setting('synchronous_standby_names') <> '' as is_synchronous,
        -- Without this role, all positions are null.
-       current_setting('synchronous_standby_names') = ''
-       and count(*) > 0 and not pg_has_role('pg_read_all_stats', 'usage') as is_hidden
-  from pg_stat_replication r
- where not exists (select from pg_replication_slots s where s.active_pid = r.pid and s.slot_type = 'logical')
+       exists (select from senders) and not pg_has_role('pg_read_all_stats', 'usage') as is_hidden,
+       -- This is null if no standby is connected.
+       (select bool_or(flush_lsn >= lsn) from senders where replay_lsn is not null) as has_flushed,
+       -- A standby that has just connected has not reported a position yet.
+       (select min(slot_name::text)
+          from pg_replication_slots s
+         where slot_type = 'physical' and wal_status is not null and not temporary
+           and not exists (select from pg_stat_replication where pid = s.active_pid and write_lsn is not null)) as inactive_slot
+  from coalesce($1::pg_lsn, pg_current_wal_flush_lsn()) as lsn
