@@ -66,6 +66,9 @@ pub struct PhaseProgress {
     pub target_checksums: Option<Vec<TableChecksum>>,
     /// The time since this leader started to work on the phase.
     pub phase_ms: u64,
+    /// The value of `phase_ms` at which the first source blocked its writes. It is 0 until the sources
+    /// have responded to `Fence`, and if a previous leader took the lock.
+    pub locked_at_ms: u64,
     /// The value of `phase_ms` at the first response to `CatchUp`.
     pub first_wait_ended_ms: Option<u64>,
     /// The number of consecutive command failures.
@@ -162,6 +165,11 @@ impl PhaseProgress {
         // The copy falls behind until the retry.
         self.marker_delays_ms.clear();
         self.last_failure = Some(reason);
+    }
+
+    /// Returns the part of the cutover that counts against the job's write pause limit.
+    pub fn paused_ms(&self) -> u64 {
+        self.phase_ms.saturating_sub(self.locked_at_ms)
     }
 
     /// Returns the number of consecutive times that the latest markers arrived promptly.
@@ -358,7 +366,7 @@ fn describe_mismatch(source: &[TableChecksum], target: &[TableChecksum]) -> Opti
 /// Performs the cutover: locks every source, waits for the last markers, and renames the sources'
 /// schemas and then the targets'. Each command starts only after all groups completed the last.
 fn fencing_step(job: &MoveJob, progress: &PhaseProgress) -> MoveStep {
-    if progress.failures > 0 || progress.phase_ms > u64::from(job.max_write_pause_ms) {
+    if progress.failures > 0 || progress.paused_ms() > u64::from(job.max_write_pause_ms) {
         // The catalog must leave this phase before any rename is undone. From then on it rejects a
         // `Switching` proposal that may still be in flight.
         return advance_to(MovePhase::CatchingUp);

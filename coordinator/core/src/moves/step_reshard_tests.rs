@@ -69,6 +69,20 @@ fn longer_write_pause_admits_slower_markers() {
 }
 
 #[test]
+fn write_pause_limit_counts_from_the_lock() {
+    let job = spread(&JOB_PHASES[..7]);
+    let mut progress = PhaseProgress::default();
+    assert_eq!(execute(&job, &mut progress, 400), MoveOperation::Fence { max_pause_ms: 500 });
+    progress.locked_at_ms = 350;
+
+    progress.phase_ms = 850;
+    assert_eq!(next_step(&job, &progress), MoveStep::Execute(MoveSide::Target, MoveOperation::CatchUp));
+
+    progress.phase_ms = 851;
+    assert_eq!(next_step(&job, &progress), advance_to(MovePhase::CatchingUp));
+}
+
+#[test]
 fn failed_cutover_restores_sources_before_it_contacts_targets() {
     let job = spread(&[&JOB_PHASES[..7], &[MovePhase::CatchingUp]].concat());
     let mut progress = PhaseProgress::default();

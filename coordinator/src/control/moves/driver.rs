@@ -234,11 +234,11 @@ async fn send_with_retries(
     }
 }
 
-/// Returns the timeout of a command that is sent `phase_ms` after the start of the job's phase.
-fn command_timeout(job: &MoveJob, operation: MoveOperation, phase_ms: u64) -> Duration {
+/// Returns the timeout of a command that is sent now.
+fn command_timeout(job: &MoveJob, operation: MoveOperation, progress: &PhaseProgress) -> Duration {
     if job.phase == MovePhase::Fencing {
         // All steps of the cutover share the `max_write_pause_ms` budget.
-        let remaining_ms = u64::from(job.max_write_pause_ms).saturating_sub(phase_ms);
+        let remaining_ms = u64::from(job.max_write_pause_ms).saturating_sub(progress.paused_ms());
         return Duration::from_millis(remaining_ms);
     }
 
@@ -377,7 +377,7 @@ impl MoveDriver {
         }
 
         let sent_at = Instant::now();
-        let timeout = command_timeout(job, operation, self.progress.phase_ms);
+        let timeout = command_timeout(job, operation, &self.progress);
         let replies = send_to_groups(&self.agents, catalog, commands, sent_at, timeout).await;
 
         if let MoveOperation::Fence { max_pause_ms } = operation {
@@ -401,6 +401,11 @@ impl MoveDriver {
 
         let max_duration = since.elapsed() + Duration::from_millis(u64::from(max_pause_ms));
         self.write_pause.begin(since, max_duration);
+
+        // A source stores the catalog before it locks, and writes continue meanwhile.
+        if let Some((_, phase_started_at)) = self.phase_start {
+            self.progress.locked_at_ms = millis(since.saturating_duration_since(phase_started_at));
+        }
     }
 
     /// Returns the command for each group of one side, or `None` if the catalog lacks the move.
