@@ -24,6 +24,9 @@ pub(super) const DISABLE_TRANSACTION_TIMEOUT: &str =
 ///
 /// The `operation` argument of each method is a verb phrase that completes the error message
 /// "PostgreSQL could not …".
+///
+/// A method sends its statement when it is first polled. `futures::try_join!` therefore pipelines
+/// statements in the order of its arguments.
 pub struct PgSession {
     client: Client,
     /// `None` if statements may run indefinitely.

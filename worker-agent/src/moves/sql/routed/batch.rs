@@ -13,6 +13,7 @@ use atoll_proto::internal::index::tail_sql;
 use atoll_proto::internal::moves::MoveSpec;
 use atoll_proto::types::shard_map::ShardMap;
 use atoll_proto::{GroupId, ShardId};
+use futures::try_join;
 use postgres_protocol::escape::escape_literal;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +26,10 @@ const INITIAL_BATCH_BYTES: u64 = 16 << 20;
 const CHANGE_BATCH_KEYS: usize = 500;
 /// The idempotency records that are held in memory at once. One can describe a large request.
 const RECORD_BATCH_KEYS: usize = 200;
+
+/// Passes the namespaces `$1` and the keys `$2` to `read_rows.sql`.
+const BIND_KEYS: &str = "select set_config('atoll.namespaces', $1::text, false) is null,
+                                set_config('atoll.keys', $2::text, false) is null";
 
 /// A row's primary key. An idempotency record has an empty namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,12 +123,12 @@ impl BatchCopier<'_> {
     pub(super) async fn copy_changes(&self, tables: &[SourceTable<'_>], since: &Marker) -> Result<(), PgError> {
         let operation = "list a source's changes";
         let declare = format!("declare changed_keys no scroll cursor for\n{}", changes_query(tables));
-        self.reader.query(operation, &declare, &[&since.snapshot]).await?;
-
         let fetch = format!("fetch {CHANGE_BATCH_KEYS} from changed_keys");
-        loop {
-            let rows = self.reader.query(operation, &fetch, &[]).await?;
 
+        let open = async { self.reader.query(operation, &declare, &[&since.snapshot]).await };
+        let (_, mut rows) = try_join!(open, self.reader.query(operation, &fetch, &[]))?;
+
+        loop {
             // A key can have several tombstones and a row. Copying it again in a later batch is
             // harmless, but twice in one batch would violate the primary key.
             let mut changes: BTreeMap<usize, BTreeSet<RowKey>> = BTreeMap::new();
@@ -140,6 +145,7 @@ impl BatchCopier<'_> {
             if rows.len() < CHANGE_BATCH_KEYS {
                 return Ok(());
             }
+            rows = self.reader.query(operation, &fetch, &[]).await?;
         }
     }
 
@@ -169,16 +175,23 @@ impl BatchCopier<'_> {
         for target in self.spec.local_targets() {
             let Some(KeyArrays { namespaces, keys }) = routed.get(&target.shard) else { continue };
             let copy = qualified(&self.spec.copy_schema(target), collection.name.as_str());
-            if mode == WriteMode::Replace {
-                let delete = include_str!("delete_rows.sql").replace("{table}", &copy);
-                self.writer.execute("delete changed rows from a copy", &delete, &[namespaces, keys]).await?;
-            }
-
-            let bind = "select set_config('atoll.namespaces', $1::text, false) is null,
-                               set_config('atoll.keys', $2::text, false) is null";
-            self.reader.query("select a source's rows", bind, &[namespaces, keys]).await?;
+            let delete_rows = include_str!("delete_rows.sql").replace("{table}", &copy);
             let copy_in = format!("copy {copy} ({columns}) from stdin (format binary)");
-            bytes += Box::pin(pipe(self.reader, &copy_out, self.writer, &copy_in)).await?;
+
+            let delete = async {
+                match mode {
+                    WriteMode::Insert => Ok(0),
+                    WriteMode::Replace => {
+                        self.writer.execute("delete changed rows from a copy", &delete_rows, &[namespaces, keys]).await
+                    }
+                }
+            };
+            let bind = async { self.reader.query("select a source's rows", BIND_KEYS, &[namespaces, keys]).await };
+            let transfer = Box::pin(pipe(self.reader, &copy_out, self.writer, &copy_in));
+
+            // The statements are pipelined, because each round trip is part of the write pause.
+            let (_, _, transferred) = try_join!(delete, bind, transfer)?;
+            bytes += transferred;
         }
         Ok(bytes)
     }

@@ -12,6 +12,7 @@ use atoll_proto::GroupId;
 use atoll_proto::internal::moves::{MoveCommand, MoveSpec};
 use atoll_proto::types::ring::ShardRing;
 use atoll_proto::types::shard_map::ShardMap;
+use futures::try_join;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -163,15 +164,17 @@ impl RoutedCopier {
         number: u64,
     ) -> Result<bool, PgError> {
         let targets = self.targets(spec);
-        let reader = self.readers.take(worker, spec, group).await?;
-        let mut position = progress::begin(writer, spec, group).await?;
+        let (reader, mut position) =
+            try_join!(self.readers.take(worker, spec, group), progress::begin(writer, spec, group))?;
         if !position.pending_tables.is_empty() {
             return Err(failed("the target has lost a part of its initial copy: start the job again".to_owned()));
         }
 
+        let (previous, next) =
+            try_join!(markers::read(&reader, spec, position.arrived.number), markers::read(&reader, spec, number))?;
+
         // This check also precedes the shortcut below, because a source that has lost markers reuses
         // their numbers.
-        let previous = markers::read(&reader, spec, position.arrived.number).await?;
         let previous = previous.filter(|row| row.marker == position.arrived).ok_or_else(|| lost_marker(group))?;
 
         if position.arrived.number >= number {
@@ -182,18 +185,18 @@ impl RoutedCopier {
             return Ok(position.arrived.number == number && previous.exported_as.is_some());
         }
 
-        let next = markers::read(&reader, spec, number).await?.ok_or_else(|| lost_marker(group))?;
+        let next = next.ok_or_else(|| lost_marker(group))?;
         markers::begin_snapshot(&reader, &next).await?;
 
         let tables = SourceTable::list(spec, group);
         let copier = BatchCopier { spec, targets: &targets, reader: &reader, writer };
         copier.copy_changes(&tables, &position.arrived).await?;
-        reader.run("release a snapshot", "rollback").await?;
-        self.readers.store(spec, group, reader);
 
         debug_assert!(next.marker.number > position.arrived.number, "markers arrive in ascending order");
         position.arrived = next.marker;
-        progress::commit(writer, spec, group, &position).await?;
+        try_join!(reader.run("release a snapshot", "rollback"), progress::commit(writer, spec, group, &position))?;
+
+        self.readers.store(spec, group, reader);
         Ok(next.exported_as.is_some())
     }
 

@@ -12,6 +12,7 @@ use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use atoll_proto::GroupId;
 use atoll_proto::internal::moves::{MoveCommand, MoveSpec};
+use futures::try_join;
 use std::collections::BTreeMap;
 
 /// A target's progress with one source group.
@@ -54,14 +55,15 @@ pub(super) async fn begin(session: &PgSession, spec: &MoveSpec, group: GroupId) 
     sentinel::check(session, spec).await?;
 
     let operation = "lock a copy's progress record";
-    session.run(operation, include_str!("begin_write.sql")).await?;
-
     let statement = format!(
         "select marker, snapshot, written_at, pending_tables, last_namespace, last_key
            from {} where source_group = $1 for update",
         progress_table(spec)
     );
-    let row = session.query_opt(operation, &statement, &[&to_bigint(group.0)]).await?;
+
+    let begin = session.run(operation, include_str!("begin_write.sql"));
+    let lock = async { session.query_opt(operation, &statement, &[&to_bigint(group.0)]).await };
+    let ((), row) = try_join!(begin, lock)?;
     let Some(row) = row else {
         return Err(failed(format!("a target has lost its progress with group {group}: start the job again")));
     };
