@@ -26,13 +26,8 @@ pub async fn shard_of(client: &TestClient, collection: &str, namespace: &str) ->
 /// Starts a move and returns its ID. Retries until the coordinator considers both the source and
 /// the target available.
 pub async fn start(client: &TestClient, shard: u64, target_group: &str) -> u64 {
-    start_with(client, &json!({"shard": shard, "to": target_group})).await
-}
-
-/// Like [`start`], but takes the whole request.
-pub async fn start_with(client: &TestClient, request: &Value) -> u64 {
     let response = poll::until("the source and the target to be available", Duration::from_secs(30), async || {
-        let response = client.post("/v1/admin/moves", request).await;
+        let response = client.post("/v1/admin/moves", &json!({"shard": shard, "to": target_group})).await;
         if response.status == 503 && response.code() == "shard-unavailable" {
             Err(response.text())
         } else {

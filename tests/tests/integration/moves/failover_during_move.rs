@@ -6,9 +6,8 @@
 
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::moves::{
-    shard_of, start_with, wait_for_cleanup, wait_for_failpoint, wait_for_phase, wait_until_finished,
+    shard_of, start, wait_for_cleanup, wait_for_failpoint, wait_for_phase, wait_until_finished,
 };
-use cluster_tests::cluster::reshard::MAX_WRITE_PAUSE_MS;
 use cluster_tests::cluster::standbys::{PRIMARY_LOSS_LOGS, assert_no_lost_writes, primary, wait_until_healthy};
 use cluster_tests::support::poll;
 use cluster_tests::workload::traffic::{RequestRecord, TrafficGenerator};
@@ -108,11 +107,6 @@ async fn blocked_catch_up_does_not_delay_a_switchover(
     assert_move_aborted(cluster, id, "switchover").await;
     wait_until_healthy(&client).await;
     wait_for_cleanup(cluster, &client).await;
-}
-
-/// Allows a long write pause, because 6 servers and the writers can saturate a small machine.
-async fn start(client: &TestClient, shard: u64, to: &str) -> u64 {
-    start_with(client, &json!({"shard": shard, "to": to, "max_write_pause_ms": MAX_WRITE_PAUSE_MS})).await
 }
 
 async fn start_paused_move(cluster: &Cluster, shard: u64, to: &str) -> u64 {
