@@ -176,6 +176,33 @@ async fn large_rows_are_copied_in_small_batches() {
     job.agent.stop();
 }
 
+/// The catch-up sends a few rows as text, and more with `COPY`.
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_of_any_size_keep_unusual_values() {
+    let fixture = WorkerFixture::new("routed-values").await;
+    let job = Job::start(&fixture, &[1], vec![(1, ShardRange::initial(ShardId(1)))]).await;
+    job.copy_rows().await;
+
+    for count in [1, 8, 9, 499, 500, 501, 1_000] {
+        job.sql(&format!(
+            r#"insert into s0001_g1.memories
+                      (namespace, key, value, metadata, tags, embedding, version, created_at, updated_at)
+               select '{count}', ' ("\,{{é' || n, (array['', null, 'NULL', e'\n\\N'])[n % 4 + 1],
+                      '{{"a\"": [1.10, null, "\\"]}}', array['', 'NULL', '",)'],
+                      case when n <> 2 then '[-0, 1e-45, 0.33333334]'::vector end, 1, clock_timestamp(), now()
+                 from generate_series(1, {count}) as n"#
+        ))
+        .await;
+
+        let marker = job.run(12, MoveOperation::WriteMarker, None).await["marker"].as_u64();
+        job.run(12, MoveOperation::CatchUp, marker).await;
+
+        let rows = |schema: &str| format!("select {COLUMNS}, metadata::text as json from {schema}.memories");
+        job.assert_same_rows(&rows("s0001_g2"), &rows("s0001_g1")).await;
+    }
+    job.agent.stop();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn manual_change_of_a_primary_key_reaches_the_copy() {
     let fixture = WorkerFixture::new("routed-key-change").await;

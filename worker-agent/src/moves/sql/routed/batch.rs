@@ -2,8 +2,8 @@
 
 use super::failed;
 use super::markers::Marker;
+use super::transfer::{self, KeyArrays, RowTransfer};
 use crate::postgres::bigint::from_bigint;
-use crate::postgres::copy_pipe::pipe;
 use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
@@ -27,16 +27,15 @@ const CHANGE_BATCH_KEYS: usize = 500;
 /// The idempotency records that are held in memory at once. One can describe a large request.
 const RECORD_BATCH_KEYS: usize = 200;
 
-/// Passes the namespaces `$1` and the keys `$2` to `read_rows.sql`.
-const BIND_KEYS: &str = "select set_config('atoll.namespaces', $1::text, false) is null,
-                                set_config('atoll.keys', $2::text, false) is null";
-
 /// A row's primary key. An idempotency record has an empty namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RowKey {
     pub(super) namespace: String,
     pub(super) key: String,
 }
+
+/// The changed keys of each table, by the table's index in [`SourceTable::list`].
+type ChangedKeys = BTreeMap<usize, BTreeSet<RowKey>>;
 
 /// A table of a source shard.
 #[derive(Debug)]
@@ -73,13 +72,6 @@ enum WriteMode {
     Replace,
 }
 
-/// The keys that belong to one copy, as parallel arrays.
-#[derive(Default)]
-struct KeyArrays<'a> {
-    namespaces: Vec<&'a str>,
-    keys: Vec<&'a str>,
-}
-
 impl<'a> SourceTable<'a> {
     /// Returns all tables of a source group.
     pub(super) fn list(spec: &'a MoveSpec, group: GroupId) -> Vec<Self> {
@@ -111,7 +103,7 @@ impl BatchCopier<'_> {
             }
         }
 
-        let bytes = self.copy_keys(table, &keys, WriteMode::Insert).await?;
+        let bytes = self.insert_keys(table, &keys).await?;
 
         let is_full = keys.len() == INITIAL_BATCH_KEYS || estimated_bytes >= INITIAL_BATCH_BYTES;
         let resume_after = if is_full { keys.pop() } else { None };
@@ -131,16 +123,13 @@ impl BatchCopier<'_> {
         loop {
             // A key can have several tombstones and a row. Copying it again in a later batch is
             // harmless, but twice in one batch would violate the primary key.
-            let mut changes: BTreeMap<usize, BTreeSet<RowKey>> = BTreeMap::new();
+            let mut changes: ChangedKeys = BTreeMap::new();
             for row in &rows {
                 let number = row.get::<_, i32>(0) as usize;
                 changes.entry(number).or_default().insert(RowKey { namespace: row.get(1), key: row.get(2) });
             }
 
-            for (number, keys) in changes {
-                let keys: Vec<RowKey> = keys.into_iter().collect();
-                self.copy_keys(&tables[number], &keys, WriteMode::Replace).await?;
-            }
+            self.replace_keys(tables, &changes).await?;
 
             if rows.len() < CHANGE_BATCH_KEYS {
                 return Ok(());
@@ -149,58 +138,69 @@ impl BatchCopier<'_> {
         }
     }
 
-    /// Copies the rows with these distinct keys that belong to this group's copies. Returns the
-    /// number of bytes.
+    /// Copies the rows with these distinct keys, which the copies lack. Returns the number of bytes.
+    async fn insert_keys(&self, table: &SourceTable<'_>, keys: &[RowKey]) -> Result<u64, PgError> {
+        let keys: Vec<&RowKey> = keys.iter().collect();
+        let Some(collection) = table.collection else { return self.copy_records(table, &keys).await };
+
+        let mut bytes = 0;
+        for transfer in self.transfers(table, collection, &keys, WriteMode::Insert)? {
+            bytes += transfer.insert().await?;
+        }
+        Ok(bytes)
+    }
+
+    /// Gives the changed keys the state that they have on the source.
+    async fn replace_keys(&self, tables: &[SourceTable<'_>], changes: &ChangedKeys) -> Result<(), PgError> {
+        let mut transfers = Vec::new();
+        for (number, keys) in changes {
+            let table = &tables[*number];
+            let keys: Vec<&RowKey> = keys.iter().collect();
+
+            if let Some(collection) = table.collection {
+                transfers.extend(self.transfers(table, collection, &keys, WriteMode::Replace)?);
+            } else {
+                self.copy_records(table, &keys).await?;
+            }
+        }
+
+        transfer::replace_all(transfers).await
+    }
+
+    /// Returns a transfer for each of this group's copies that holds some of `keys`.
     ///
     /// The copies are addressed by their names before the cutover, so a shard that was taken over is
     /// never changed.
-    async fn copy_keys(&self, table: &SourceTable<'_>, keys: &[RowKey], mode: WriteMode) -> Result<u64, PgError> {
-        debug_assert!(
-            mode == WriteMode::Insert || keys.is_sorted_by(|a, b| a < b),
-            "a batch of changes has distinct keys in ascending order"
-        );
+    fn transfers<'k>(
+        &'k self,
+        table: &'k SourceTable<'_>,
+        collection: &DesiredCollection,
+        keys: &[&'k RowKey],
+        mode: WriteMode,
+    ) -> Result<Vec<RowTransfer<'k>>, PgError> {
+        let mut routed = self.route(table, keys, mode)?;
 
-        let mut bytes = 0;
-        let Some(collection) = table.collection else {
-            for keys in keys.chunks(RECORD_BATCH_KEYS) {
-                bytes += self.copy_records(table, keys).await?;
-            }
-            return Ok(bytes);
-        };
-
-        let routed = self.route(table, keys, mode)?;
-        let columns = copied_columns(collection);
-        let copy_out = include_str!("read_rows.sql").replace("{columns}", &columns).replace("{table}", &table.name);
-
+        let mut transfers = Vec::new();
         for target in self.spec.local_targets() {
-            let Some(KeyArrays { namespaces, keys }) = routed.get(&target.shard) else { continue };
-            let copy = qualified(&self.spec.copy_schema(target), collection.name.as_str());
-            let delete_rows = include_str!("delete_rows.sql").replace("{table}", &copy);
-            let copy_in = format!("copy {copy} ({columns}) from stdin (format binary)");
+            let Some(keys) = routed.remove(&target.shard) else { continue };
 
-            let delete = async {
-                match mode {
-                    WriteMode::Insert => Ok(0),
-                    WriteMode::Replace => {
-                        self.writer.execute("delete changed rows from a copy", &delete_rows, &[namespaces, keys]).await
-                    }
-                }
-            };
-            let bind = async { self.reader.query("select a source's rows", BIND_KEYS, &[namespaces, keys]).await };
-            let transfer = Box::pin(pipe(self.reader, &copy_out, self.writer, &copy_in));
-
-            // The statements are pipelined, because each round trip is part of the write pause.
-            let (_, _, transferred) = try_join!(delete, bind, transfer)?;
-            bytes += transferred;
+            transfers.push(RowTransfer {
+                reader: self.reader,
+                writer: self.writer,
+                source: &table.name,
+                copy: qualified(&self.spec.copy_schema(target), collection.name.as_str()),
+                columns: copied_columns(collection),
+                keys,
+            });
         }
-        Ok(bytes)
+        Ok(transfers)
     }
 
     /// Groups keys by the target that holds them.
     fn route<'k>(
         &self,
         table: &SourceTable<'_>,
-        keys: &'k [RowKey],
+        keys: &[&'k RowKey],
         mode: WriteMode,
     ) -> Result<BTreeMap<ShardId, KeyArrays<'k>>, PgError> {
         let mut routed: BTreeMap<ShardId, KeyArrays<'k>> = BTreeMap::new();
@@ -235,7 +235,15 @@ impl BatchCopier<'_> {
     }
 
     /// Adds idempotency records to each of this group's copies. Returns their approximate size.
-    async fn copy_records(&self, table: &SourceTable<'_>, keys: &[RowKey]) -> Result<u64, PgError> {
+    async fn copy_records(&self, table: &SourceTable<'_>, keys: &[&RowKey]) -> Result<u64, PgError> {
+        let mut bytes = 0;
+        for batch in keys.chunks(RECORD_BATCH_KEYS) {
+            bytes += self.copy_record_batch(table, batch).await?;
+        }
+        Ok(bytes)
+    }
+
+    async fn copy_record_batch(&self, table: &SourceTable<'_>, keys: &[&RowKey]) -> Result<u64, PgError> {
         let keys: Vec<&str> = keys.iter().map(|row| row.key.as_str()).collect();
         let statement = format!(
             "select key, encode(request_hash, 'hex'), outcome::text, created_at::text from {} where key = any ($1)",

@@ -15,9 +15,9 @@
 //! Each row's column `written` holds the ID of its last writer, and triggers write the tombstones to
 //! `atoll.deleted_rows`. See `server/bookkeeping.sql` and [`crate::schema::sql::table_spec`].
 //!
-//! [`markers`] is the source's side. On a target, `copier` drives `batch` over the connections in
-//! [`readers`], and commits the rows together with the [`progress`]. Both sides check the
-//! [`sentinel`].
+//! [`markers`] is the source's side. On a target, `copier` drives `batch` and `transfer` over the
+//! connections in [`readers`], and commits the rows together with the [`progress`]. Both sides check
+//! the [`sentinel`].
 
 mod batch;
 mod copier;
@@ -25,6 +25,7 @@ pub mod markers;
 pub mod progress;
 pub mod readers;
 pub mod sentinel;
+mod transfer;
 
 pub use copier::RoutedCopier;
 
