@@ -5,10 +5,12 @@
 
 use crate::postgres::error::PgError;
 use crate::postgres::parameter::TypedParameter;
+use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Row};
+use tokio_postgres::{Client, Row, Statement};
 
 /// The client waits this much longer than `statement_timeout`, so that the server's error arrives
 /// first.
@@ -32,6 +34,8 @@ pub struct PgSession {
     /// `None` if statements may run indefinitely.
     statement_timeout: Option<Duration>,
     connection_task: AbortHandle,
+    /// The statements of [`Self::query_prepared`], by their text.
+    prepared: Mutex<HashMap<String, Statement>>,
 }
 
 impl std::fmt::Debug for PgSession {
@@ -49,7 +53,7 @@ impl Drop for PgSession {
 
 impl PgSession {
     pub(crate) fn new(client: Client, timeout: Option<Duration>, connection_task: AbortHandle) -> Self {
-        Self { client, statement_timeout: timeout, connection_task }
+        Self { client, statement_timeout: timeout, connection_task, prepared: Mutex::default() }
     }
 
     /// Resets all session settings and sets a new statement timeout. Zero disables the timeout.
@@ -121,6 +125,29 @@ impl PgSession {
 
         debug_assert!(rows.first().is_none_or(has_built_in_types), "a column has no built-in type: {statement}");
         Ok(rows)
+    }
+
+    /// Like [`Self::query`], but keeps the statement prepared until the session ends. The first call
+    /// takes 2 round trips, and cannot be pipelined.
+    pub async fn query_prepared(
+        &self,
+        operation: &str,
+        text: &str,
+        parameters: &[&dyn TypedParameter],
+    ) -> Result<Vec<Row>, PgError> {
+        let (values, types): (Vec<_>, Vec<_>) = with_types(parameters).into_iter().unzip();
+
+        let cached = self.prepared.lock().get(text).cloned();
+        let statement = match cached {
+            Some(statement) => statement,
+            None => {
+                let statement = self.with_timeout(operation, self.client.prepare_typed(text, &types)).await?;
+                self.prepared.lock().insert(text.to_owned(), statement.clone());
+                statement
+            }
+        };
+
+        self.with_timeout(operation, self.client.query(&statement, &values)).await
     }
 
     /// Runs a query that must return exactly one row.

@@ -13,7 +13,6 @@ use atoll_proto::internal::index::tail_sql;
 use atoll_proto::internal::moves::MoveSpec;
 use atoll_proto::types::shard_map::ShardMap;
 use atoll_proto::{GroupId, ShardId};
-use futures::try_join;
 use postgres_protocol::escape::escape_literal;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -114,11 +113,18 @@ impl BatchCopier<'_> {
     /// see. The reader must be in a REPEATABLE READ transaction.
     pub(super) async fn copy_changes(&self, tables: &[SourceTable<'_>], since: &Marker) -> Result<(), PgError> {
         let operation = "list a source's changes";
-        let declare = format!("declare changed_keys no scroll cursor for\n{}", changes_query(tables));
+        let query = changes_query(tables);
         let fetch = format!("fetch {CHANGE_BATCH_KEYS} from changed_keys");
 
-        let open = async { self.reader.query(operation, &declare, &[&since.snapshot]).await };
-        let (_, mut rows) = try_join!(open, self.reader.query(operation, &fetch, &[]))?;
+        // Planning takes time for each table, and a cursor cannot use a prepared statement. Only
+        // changes that fill a batch therefore use a cursor.
+        let one_batch = format!("{query} limit {CHANGE_BATCH_KEYS}");
+        let mut rows = self.reader.query_prepared(operation, &one_batch, &[&since.snapshot]).await?;
+        if rows.len() == CHANGE_BATCH_KEYS {
+            let declare = format!("declare changed_keys no scroll cursor for\n{query}");
+            self.reader.query(operation, &declare, &[&since.snapshot]).await?;
+            rows = self.reader.query(operation, &fetch, &[]).await?;
+        }
 
         loop {
             // A key can have several tombstones and a row. Copying it again in a later batch is
@@ -299,7 +305,7 @@ fn changes_query(tables: &[SourceTable<'_>]) -> String {
         ));
     }
 
-    // One branch serves all tables, because the time to plan this query is part of the write pause.
+    // One branch serves all tables, because each branch prolongs the write pause.
     let names: Vec<String> = tables.iter().map(|table| escape_literal(&table.name)).collect();
     branches.push(format!(
         include_str!("deleted_keys.sql"),

@@ -19,10 +19,10 @@ use std::collections::BTreeMap;
 ///
 /// - The agent bounds each wait itself, because a batch of large rows may stream for a long time.
 /// - The source ends the snapshot of a target that hangs.
-/// - The planner settings force index scans, whatever the statistics are.
+/// - The planner settings force index scans, whatever the statistics and the parameters are.
 const READER_OPTIONS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 \
     -c idle_in_transaction_session_timeout=10min -c jit=off -c max_parallel_workers_per_gather=0 \
-    -c enable_seqscan=off -c enable_sort=off";
+    -c enable_seqscan=off -c enable_sort=off -c plan_cache_mode=force_generic_plan";
 
 /// The idle connection to each source. They stay open between commands, so that the cutover need
 /// not connect.
