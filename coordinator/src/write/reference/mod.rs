@@ -9,7 +9,8 @@
 //! 3. **Propagate.** Read the affected rows back, and overwrite them in each secondary copy. A crash
 //!    leaves some copies without some of the rows.
 //! 4. **Mark** each copy that missed the write as *stale* in the catalog, so that the leader repairs
-//!    it (`repair`). If marking fails, the request fails although the write has committed.
+//!    it (`repair`). If marking fails, the request fails although the write has committed, and
+//!    `stale_marker` retries the mark in the background.
 //! 5. **Unlock**, and respond. An acknowledged write has reached every copy that the coordinator
 //!    knew of, or that copy is marked stale.
 //!
@@ -21,6 +22,7 @@
 //! The catalog's side of the protocol is in `coordinator/core/src/catalog/apply/reference_copies.rs`.
 
 mod repair;
+mod stale_marker;
 
 use super::quorum_check::check_quorum;
 use crate::agents::AgentStatusCache;
@@ -28,7 +30,6 @@ use crate::routing::error::RequestError;
 use crate::routing::failover_retry::FailoverWaiter;
 use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget, read_with_retry};
 use crate::routing::worker_span;
-use atoll_core::catalog::{CatalogCommand, CommandOutcome};
 use atoll_core::filter::Expr;
 use atoll_fairness::{chunk_ranges, memory};
 use atoll_postgres::pool::{ShardError, WorkerPools};
@@ -36,12 +37,12 @@ use atoll_postgres::sql::reference::WriterLock;
 use atoll_postgres::sql::{delete, read, reference};
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::api::problem::ShardFailure;
-use atoll_proto::{CatalogVersion, CollectionId, Distribution, GroupId, Namespace};
+use atoll_proto::{CollectionId, Distribution, GroupId, Namespace};
 use atoll_raft::CatalogNode;
 use futures::future::join_all;
 use parking_lot::Mutex;
+use stale_marker::StaleMarker;
 use std::collections::{BTreeMap, BTreeSet};
-use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
@@ -57,6 +58,9 @@ const STALE_COPY_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The minimum time for propagation, even past the request's deadline. One client's short timeout
 /// must not leave a copy stale.
 const MIN_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The minimum time for marking copies as stale, even past the request's deadline. Propagation may
+/// have used up the deadline, and a committed write should not fail for that reason.
+const MIN_MARK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest wait for the writer locks before a group's removal.
 const REMOVAL_PAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -77,6 +81,7 @@ pub struct ReferenceWriter {
     /// writer lock.
     mutex: Arc<tokio::sync::Mutex<()>>,
     copy_failures: Arc<CopyFailures>,
+    stale_marker: StaleMarker,
 }
 
 /// Holds a reference collection's writer lock, and tracks which copies the write has reached.
@@ -126,6 +131,8 @@ impl ReferenceWriter {
         failover: FailoverWaiter,
     ) -> Self {
         let routing_watch = node.watch_routing();
+        let stale_marker = StaleMarker::start(node.clone());
+
         Self {
             node,
             routing_watch,
@@ -134,6 +141,7 @@ impl ReferenceWriter {
             failover,
             mutex: Arc::default(),
             copy_failures: Arc::default(),
+            stale_marker,
         }
     }
 
@@ -244,22 +252,6 @@ impl ReferenceWriter {
         let result = removal.await;
         join_all(locks.into_iter().map(WriterLock::release)).await;
         result
-    }
-
-    /// Marks copies as stale in the catalog, and returns the catalog version at which they were
-    /// marked.
-    async fn mark_copies_stale(
-        &self,
-        collection: CollectionId,
-        groups: BTreeSet<GroupId>,
-        deadline: Instant,
-    ) -> Result<CatalogVersion, Box<dyn Error + Send + Sync>> {
-        let proposed = self.node.propose(CatalogCommand::MarkCopiesStale { collection, groups }, deadline).await?;
-        if let CommandOutcome::Rejected(rejection) = proposed.outcome {
-            return Err(rejection.into());
-        }
-
-        Ok(CatalogVersion(self.node.routing_table().catalog.version_at(proposed.index)))
     }
 }
 
@@ -480,10 +472,14 @@ impl ReferenceWriteGuard<'_> {
         debug_assert!(!self.missed.is_empty(), "a cause is recorded only together with a copy that missed the write");
 
         let total = self.secondaries.len() + self.missed.len();
-        let (groups, failures) = std::mem::take(&mut self.missed).into_iter().unzip();
+        let (groups, failures): (BTreeSet<GroupId>, _) = std::mem::take(&mut self.missed).into_iter().unzip();
 
-        let Err(error) = self.writer.mark_copies_stale(self.collection, groups, deadline).await else { return Ok(()) };
+        let marker = &self.writer.stale_marker;
+        let deadline = deadline.max(Instant::now() + MIN_MARK_TIMEOUT);
+        let Err(error) = marker.mark(self.collection, groups.clone(), deadline).await else { return Ok(()) };
+
         tracing::warn!(collection = %self.collection, %error, "failed to mark reference copies as stale");
+        marker.mark_in_background(self.collection, groups);
         Err(RequestError::ReferenceCopiesStale { failures, total, cause: Box::new(cause) })
     }
 }

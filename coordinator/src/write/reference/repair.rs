@@ -7,6 +7,7 @@
 //!
 //! The protocol is described in `coordinator/core/src/catalog/apply/reference_copies.rs`.
 
+use super::stale_marker::CopyId;
 use super::{ReferenceWriteGuard, ReferenceWriter};
 use crate::routing::error::RequestError;
 use crate::routing::scope::{CollectionScope, ShardTarget};
@@ -16,7 +17,7 @@ use atoll_core::routing::grants::NamespaceGrant;
 use atoll_postgres::pool::ShardError;
 use atoll_postgres::sql::reference;
 use atoll_proto::api::entry::EntryId;
-use atoll_proto::{CollectionId, GroupId, error_chain};
+use atoll_proto::{GroupId, error_chain};
 use atoll_raft::LeaderTasks;
 use futures::future::try_join;
 use std::collections::BTreeSet;
@@ -44,8 +45,6 @@ const LOCKED_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for committing a catalog command.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A collection's copy on a group.
-type CopyId = (CollectionId, GroupId);
 /// Repair errors are only logged before a retry, so their type does not matter.
 type RepairResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -118,7 +117,7 @@ impl ReferenceWriter {
         // Mark the copy stale before contacting any server. That keeps it from replacing the
         // authoritative copy, even if that one is lost.
         let marked_at =
-            self.mark_copies_stale(collection, BTreeSet::from([group]), Instant::now() + PROPOSAL_TIMEOUT).await?;
+            self.stale_marker.mark(collection, BTreeSet::from([group]), Instant::now() + PROPOSAL_TIMEOUT).await?;
 
         let mut after = None;
         loop {

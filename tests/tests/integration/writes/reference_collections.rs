@@ -25,6 +25,9 @@ const ROWS_SQL: &str =
 /// writes. It is an advisory lock whose class ID is `atol` in ASCII.
 const WRITER_LOCKS_SQL: &str =
     "select pid::text from pg_locks where locktype = 'advisory' and classid = x'61746f6c'::int and objsubid = 2";
+const BLOCKED_WRITERS_SQL: &str = "
+    select pid::text from pg_locks
+     where relation = 'atoll_reference.countries'::regclass and mode = 'RowExclusiveLock' and not granted";
 /// Long, because the checks of a stale copy back off while its group is down.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -48,6 +51,85 @@ async fn reference_copies_stay_identical_on_all_groups() {
     let frozen_coordinator_logs =
         ["the coordinator is unreachable", r#""code":"write-outcome-unknown""#, r#""code":"deadline-exceeded""#];
     cluster.finish(&[&frozen_coordinator_logs[..], &WORKER_LOSS_LOGS].concat()).await;
+}
+
+/// The coordinator freezes after the authoritative copy has committed, and resumes past the deadline.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_succeeds_if_its_deadline_passes_during_propagation() {
+    let cluster = Cluster::start(ClusterOptions::new("reference_late_propagation").workers(2).shards(2)).await;
+    let client = cluster.client();
+    let settings = json!({"dimensions": 2, "distribution": "reference"});
+    client.put("/v1/collections/countries", &settings).await.expect(201);
+
+    let coordinator = cluster.layout().coordinators[0].pid;
+    let (_, secondaries) = authoritative_and_secondaries(&cluster, &client).await;
+    let holders = block_writes(&secondaries).await;
+
+    let path = entry_path("countries", "put", "late");
+    let put = client.request(Method::PUT, &path).header("x-timeout-ms", "8000").json(&json!({"vector": [1, 2]}));
+    let freeze = async {
+        poll::until("the propagation to start", CATCH_UP_TIMEOUT, async || {
+            let waiters = sql::rows(&secondaries[0].dsn, BLOCKED_WRITERS_SQL).await;
+            if waiters.is_empty() { Err("no write is blocked".to_owned()) } else { Ok(()) }
+        })
+        .await;
+
+        signal(coordinator, Signal::STOP);
+        wait_for_lock_count(&cluster, 0).await;
+        signal(coordinator, Signal::CONT);
+    };
+    let (response, ()) = tokio::join!(put.try_send(), freeze);
+    response.unwrap().expect(201);
+
+    drop(holders);
+    assert_copies(&cluster, 1, "a late propagation").await;
+    cluster.finish(&["the coordinator is unreachable", "the agent is not responding"]).await;
+}
+
+/// The catalog has no majority when a copy misses a write, and the client does not retry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copy_that_misses_a_write_without_a_leader_is_repaired() {
+    let options = ClusterOptions::new("reference_without_leader").coordinators(3).workers(2).shards(2);
+    let mut cluster = Cluster::start(options).await;
+    let settings = json!({"dimensions": 2, "distribution": "reference"});
+    cluster.client().put("/v1/collections/countries", &settings).await.expect(201);
+
+    // A leader would append the mark to its log, and commit it when the majority returns.
+    let follower = cluster.leader().await % 3 + 1;
+    let client = cluster.client_for(follower);
+    poll::until("the follower to accept a write", CATCH_UP_TIMEOUT, async || {
+        let response = client.post(ENTRIES_PATH, &json!({"entries": [entry(0)]})).await;
+        if response.status == 200 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+    let (authoritative, secondaries) = authoritative_and_secondaries(&cluster, &client).await;
+
+    let others = [follower % 3 + 1, (follower + 1) % 3 + 1];
+    let pids = others.map(|number| cluster.layout().coordinators[usize::from(number) - 1].pid);
+    cluster.kill_together(&pids, &[]).await;
+    cluster.kill_worker(&secondaries[0]).await;
+
+    let path = entry_path("countries", "put", "k");
+    let put = client.request(Method::PUT, &path).header("x-timeout-ms", "4000").json(&json!({"vector": [1, 2]}));
+    let problem = put.try_send().await.unwrap().expect(503).text();
+    assert!(problem.contains("additional copies did not apply"), "{problem}");
+
+    for number in others {
+        cluster.start_member(&format!("coordinator-{number}"));
+    }
+    cluster.start_member(&secondaries[0].name);
+    wait_until_copies_match(&secondaries[0], &authoritative).await;
+    assert_copies(&cluster, 2, "an outage of the catalog").await;
+
+    let outage_logs = [
+        "failed to mark reference copies as stale",
+        "additional copies did not apply",
+        r#""target":"openraft::"#,
+        r#""code":"no-leader""#,
+        "the coordinator is unreachable",
+        "not registered",
+    ];
+    cluster.finish(&[&outage_logs[..], &WORKER_LOSS_LOGS].concat()).await;
 }
 
 /// Asserts that all copies are identical and have `rows` rows. Waits for any copy that was briefly
@@ -126,32 +208,14 @@ async fn wait_until_copies_match(worker: &WorkerLayout, other: &WorkerLayout) {
 /// block the writes of all other coordinators.
 async fn frozen_coordinator_loses_the_writer_lock(cluster: &Cluster, client: &TestClient) {
     let layout = cluster.layout();
-    let mut holders = Vec::new();
-    for worker in &layout.workers {
-        let (holder, connection) = tokio_postgres::connect(&worker.dsn, tokio_postgres::NoTls).await.unwrap();
-        tokio::spawn(connection);
-        let lock =
-            "set idle_in_transaction_session_timeout = 0; begin; lock table atoll_reference.countries in share mode";
-        holder.batch_execute(lock).await.unwrap();
-        holders.push(holder);
-    }
-    let wait_for_lock_count = async |expected: usize| {
-        poll::until("the writer lock to be acquired or released", Duration::from_secs(60), async || {
-            let mut locks = 0;
-            for worker in &layout.workers {
-                locks += sql::rows(&worker.dsn, WRITER_LOCKS_SQL).await.len();
-            }
-            if locks == expected { Ok(()) } else { Err(format!("{locks} writer locks are held")) }
-        })
-        .await;
-    };
+    let holders = block_writes(&layout.workers).await;
     let path = entry_path("countries", "put", "frozen");
     let put = || client.request(Method::PUT, &path).header("x-timeout-ms", "4000").json(&json!({"vector": [1, 2]}));
     let freeze = async {
-        wait_for_lock_count(1).await;
+        wait_for_lock_count(cluster, 1).await;
         signal(layout.coordinators[0].pid, Signal::STOP);
         drop(holders);
-        wait_for_lock_count(0).await;
+        wait_for_lock_count(cluster, 0).await;
         signal(layout.coordinators[0].pid, Signal::CONT);
     };
     let _ = tokio::join!(put().try_send(), freeze);
@@ -164,11 +228,8 @@ async fn frozen_coordinator_loses_the_writer_lock(cluster: &Cluster, client: &Te
 }
 
 async fn copy_catches_up_after_an_outage(cluster: &mut Cluster, client: &TestClient) {
-    let shards = client.get("/v1/admin/shards").await.expect(200).json();
-    let first_group = shards["shards"][0]["group"].as_str().unwrap().to_owned();
-    let (first, others): (Vec<WorkerLayout>, Vec<WorkerLayout>) =
-        cluster.layout().workers.into_iter().partition(|worker| worker.group == first_group);
-    let (first, stopped) = (&first[0], &others[0]);
+    let (first, others) = authoritative_and_secondaries(cluster, client).await;
+    let stopped = &others[0];
     cluster.kill_worker(stopped).await;
     let written = client.post(ENTRIES_PATH, &json!({"entries": [entry(5), entry(200), entry(201)]})).await.expect(200);
     assert_eq!(written.json()["written"], 3);
@@ -177,7 +238,7 @@ async fn copy_catches_up_after_an_outage(cluster: &mut Cluster, client: &TestCli
     client.put(&entry_path("countries", "put", "k"), &json!({"vector": [1, 2]})).await.expect(201);
 
     cluster.start_member(&stopped.name);
-    wait_until_copies_match(stopped, first).await;
+    wait_until_copies_match(stopped, &first).await;
     let exported = client.export("countries", None).await;
     assert_copies(cluster, exported.len(), "a group outage").await;
 }
@@ -190,4 +251,39 @@ async fn new_group_receives_a_full_copy(cluster: &mut Cluster) {
     assert_ne!(dsn, first.dsn);
     cluster.start_with_config("w4", &fourth_worker::write_config(cluster));
     wait_until_copies_match(&WorkerLayout { name: "w4".to_owned(), dsn, ..first.clone() }, &first).await;
+}
+
+/// Returns the worker that has the authoritative copy, and the other workers.
+async fn authoritative_and_secondaries(cluster: &Cluster, client: &TestClient) -> (WorkerLayout, Vec<WorkerLayout>) {
+    let shards = client.get("/v1/admin/shards").await.expect(200).json();
+    let mut workers = cluster.layout().workers;
+
+    let position = workers.iter().position(|worker| shards["shards"][0]["group"] == worker.group).unwrap();
+    (workers.remove(position), workers)
+}
+
+/// Blocks writes to the workers' copies until the returned connections are dropped.
+async fn block_writes(workers: &[WorkerLayout]) -> Vec<tokio_postgres::Client> {
+    let lock = "set idle_in_transaction_session_timeout = 0; begin; lock table atoll_reference.countries in share mode";
+    let mut holders = Vec::new();
+
+    for worker in workers {
+        let (holder, connection) = tokio_postgres::connect(&worker.dsn, tokio_postgres::NoTls).await.unwrap();
+        tokio::spawn(connection);
+        holder.batch_execute(lock).await.unwrap();
+        holders.push(holder);
+    }
+
+    holders
+}
+
+async fn wait_for_lock_count(cluster: &Cluster, expected: usize) {
+    poll::until("the writer lock to be acquired or released", Duration::from_secs(60), async || {
+        let mut locks = 0;
+        for worker in &cluster.layout().workers {
+            locks += sql::rows(&worker.dsn, WRITER_LOCKS_SQL).await.len();
+        }
+        if locks == expected { Ok(()) } else { Err(format!("{locks} writer locks are held")) }
+    })
+    .await;
 }
