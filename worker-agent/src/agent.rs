@@ -11,7 +11,7 @@ use crate::config::secret::{Secret, SecretError};
 use crate::config::{AgentConfig, ConfigError, Endpoint, PostgresSection};
 use crate::indexes::hnsw;
 use crate::indexes::segments::{self, Scanner};
-use crate::moves::MoveExecutor;
+use crate::moves::{MoveExecutor, standby_monitor};
 use crate::postgres::connect::ConnectOptions;
 use crate::replication::replica::{ReplicaError, ReplicaServer};
 use crate::replication::{GroupMember, PersistedMemberState, RepairMethod, settings_monitor, standby_password};
@@ -230,6 +230,8 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     if let Some(layout) = layout {
         tasks.spawn(ballast::run(Arc::clone(&worker), layout.clone(), stop.clone()));
         tasks.spawn(standby_password::monitor(Arc::clone(&worker), layout, stop.clone()));
+    } else {
+        tasks.spawn(standby_monitor::run(Arc::clone(&worker), stop.clone()));
     }
     if let Some(member) = member.clone() {
         let worker = Arc::clone(&worker);

@@ -11,6 +11,7 @@ mod error;
 mod executor;
 mod source;
 pub mod sql;
+pub mod standby_monitor;
 mod target;
 
 pub use error::MoveCommandError;

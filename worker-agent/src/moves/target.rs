@@ -17,6 +17,7 @@ use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::build_session;
 use atoll_common::failpoint;
+use atoll_proto::api::admin::WorkerMode;
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::DiskSpace;
 use atoll_proto::internal::moves::{MoveCommand, MoveOperation, MoveProgress, MoveResponse, MoveSource, MoveSpec};
@@ -166,6 +167,8 @@ async fn drop_progress(
 /// failure, the leader continues with the rest of the cleanup, and repeats this command later.
 async fn check_takeover_is_replicated(executor: &MoveExecutor, session: &PgSession) -> Result<(), MoveCommandError> {
     let lists_standbys = executor.worker.config.postgres.endpoints.len() > 1;
+    let is_external = executor.worker.config.mode == WorkerMode::External;
+    let had_standby = is_external && standbys::is_recorded(session).await?;
 
     let remedy = match standbys::wait_for_flush(session, WAIT_TIMEOUT).await? {
         StandbyProgress::Lagging => "check the standbys' disks and network".to_owned(),
@@ -174,6 +177,9 @@ async fn check_takeover_is_replicated(executor: &MoveExecutor, session: &PgSessi
         }
         StandbyProgress::NoneConnected { inactive_slot: None } if lists_standbys => {
             "start a standby, or remove those that no longer exist from postgres.endpoints".to_owned()
+        }
+        StandbyProgress::NoneConnected { inactive_slot: None } if had_standby => {
+            "start a standby, or run `delete from atoll.known_standby` on the target if it no longer has one".to_owned()
         }
         StandbyProgress::NoneConnected { inactive_slot: None } | StandbyProgress::Replicated => return Ok(()),
     };

@@ -21,6 +21,12 @@ create table if not exists atoll.worker (
     only_row boolean primary key default true check (only_row),
     uid text not null
 );
+create table if not exists atoll.known_standby (
+    only_row boolean primary key default true check (only_row),
+    application_name text not null,
+    first_seen_at timestamptz not null default now()
+);
+comment on table atoll.known_standby is 'moves wait for a standby while this row exists; delete it if none remains';
 -- Only the agent's role can read this table, which has the digests of API keys.
 create table if not exists atoll.catalog (
     only_row boolean primary key default true check (only_row),

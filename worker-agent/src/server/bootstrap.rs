@@ -50,8 +50,8 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
     session.run("set synchronous_commit", "set synchronous_commit = local").await?;
 
     ensure_extension(&session).await?;
-    // `bookkeeping.sql` runs in one transaction, so any of its tables stands for all.
-    if !query_exists(&session, "select to_regclass($1) is not null", "atoll.index_markers").await? {
+    // `bookkeeping.sql` runs in one transaction, so its newest table stands for all.
+    if !query_exists(&session, "select to_regclass($1) is not null", "atoll.known_standby").await? {
         let operation =
             "create the schema `atoll`; grant `create` on the database, or create the schema for the agent's user";
         session.run(operation, include_str!("bookkeeping.sql")).await?;

@@ -98,13 +98,20 @@ async fn source_keeps_its_rows_until_a_standby_of_the_target_has_them() {
     let config = primary.write_agent_config(&cluster, "atoll", &ports);
     let agent_pid = cluster.start_with_config("w2", &config);
     wait_for_external_worker(&client).await;
+    primary.wait_for("select count(*)::text from atoll.known_standby", "1").await;
     standby.kill().await;
 
-    // A replication slot and a second endpoint each indicate a standby.
+    // A replication slot, a second endpoint and an earlier connection each indicate a standby.
     let id = moves::start(&client, 0, "g2").await;
     wait_for_reason(&client, id, "replication slot `absent`").await;
     sql::rows(&primary.dsn("atoll"), "select pg_drop_replication_slot('absent')::text").await;
     wait_for_reason(&client, id, "postgres.endpoints").await;
+
+    signal(agent_pid, Signal::TERM);
+    cluster.wait_for_clean_exit("w2").await;
+    let config = primary.write_agent_config(&cluster, "atoll", &ports[..1]);
+    let agent_pid = cluster.start_with_config("w2", &config);
+    wait_for_reason(&client, id, "atoll.known_standby").await;
 
     let retired_keys = format!("select key from retired_{id}_s0000_g1.c");
     assert_eq!(sql::rows(&cluster.layout().workers[0].dsn, &retired_keys).await, ["k"]);
@@ -126,6 +133,37 @@ async fn source_keeps_its_rows_until_a_standby_of_the_target_has_them() {
     assert_eq!(sql::rows(&standby.dsn("atoll"), &keys).await, ["k"]);
 
     standby.kill().await;
+    cluster.finish(&["the agent is not responding"]).await;
+}
+
+/// The standby has no replication slot, and the agent's configuration does not list it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn move_finishes_once_the_record_of_a_removed_standby_is_deleted() {
+    let mut cluster = Cluster::start(ClusterOptions::new("move_removed_standby").workers(1).shards(1)).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    client.put(&entry_path("c", "n", "k"), &json!({"vector": [1, 2]})).await.expect(201);
+
+    let primary = ExternalPostgres::create_with_limited_user(&cluster, "primary", cluster.first_port() + 201).await;
+    let config = primary.write_agent_config(&cluster, "atoll", &[primary.port()]);
+    let agent_pid = cluster.start_with_config("w2", &config);
+    wait_for_external_worker(&client).await;
+
+    let standby = primary.create_standby(&cluster, "standby", cluster.first_port() + 202);
+    primary.wait_for("select count(*)::text from atoll.known_standby", "1").await;
+    standby.kill().await;
+
+    let id = moves::start(&client, 0, "g2").await;
+    wait_for_reason(&client, id, "delete from atoll.known_standby").await;
+    sql::rows(&primary.dsn("atoll"), "delete from atoll.known_standby returning application_name").await;
+
+    reshard::wait_until_done(&client, id).await;
+    moves::wait_for_cleanup(&cluster, &client).await;
+    client.get(&entry_path("c", "n", "k")).await.expect(200);
+
+    signal(agent_pid, Signal::TERM);
+    cluster.wait_for_clean_exit("w2").await;
+    primary.kill().await;
     cluster.finish(&["the agent is not responding"]).await;
 }
 

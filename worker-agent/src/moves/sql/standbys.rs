@@ -54,3 +54,14 @@ pub async fn wait_for_flush(session: &PgSession, timeout: Duration) -> Result<St
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
+
+/// Records that this server has a standby, if one is connected. Writes nothing if one is recorded.
+pub async fn record_connected(session: &PgSession) -> Result<(), PgError> {
+    session.run("record a connected standby", include_str!("record_standby.sql")).await
+}
+
+/// Returns true if [`record_connected`] has found a standby, and no operator has deleted the record.
+pub async fn is_recorded(session: &PgSession) -> Result<bool, PgError> {
+    let row = session.query_opt("check for a known standby", "select from atoll.known_standby", &[]).await?;
+    Ok(row.is_some())
+}
