@@ -75,7 +75,7 @@ pub(super) async fn execute(
             Ok(MoveResponse::done())
         }
         MoveOperation::CatchUp => {
-            resources.copier.catch_up(worker, session, command).await?;
+            catch_up(executor, resources, session, command).await?;
 
             // The takeover waits for a standby, which can be far behind after the index builds.
             wait_for_standby(session, WAIT_TIMEOUT).await
@@ -111,6 +111,27 @@ pub(super) async fn execute(
             Err(MoveCommandError::NotReady { reason: "the command is not a target operation".to_owned() })
         }
     }
+}
+
+/// Copies the sources' changes up to the command's markers. A long catch-up appears in the move's status.
+async fn catch_up(
+    executor: &MoveExecutor,
+    resources: &mut MoveResources,
+    session: &PgSession,
+    command: &MoveCommand,
+) -> Result<(), MoveCommandError> {
+    let worker = &*executor.worker;
+    let mut copying = Box::pin(resources.copier.catch_up(worker, session, command));
+
+    match tokio::time::timeout(WAIT_TIMEOUT, &mut copying).await {
+        Ok(result) => result?,
+        Err(_) => {
+            worker.status.set_move_wait_reason(command.spec.id, Some("the copy has not caught up".to_owned()));
+            copying.await?
+        }
+    };
+
+    Ok(())
 }
 
 /// Gives the copies their final names, provided that the command's markers have arrived.

@@ -12,6 +12,7 @@ use cluster_tests::cluster::moves::{
 };
 use cluster_tests::cluster::sql;
 use cluster_tests::cluster::standbys::{assert_no_lost_writes, write_entries};
+use cluster_tests::faults::injectors::Failpoint;
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use serde_json::{Value, json};
@@ -96,6 +97,36 @@ async fn stuck_move_reports_why_the_source_rejects_the_target() {
 
     sql::rows(&source_dsn, "alter role atoll_move connection limit -1").await;
     assert_eq!(wait_until_finished(&client, id).await["phase"], "done");
+    cluster.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn move_reports_a_slow_catch_up() {
+    let cluster = Cluster::start(ClusterOptions::new("move_slow_catch_up").workers(2).shards(2)).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
+    let (shard, group) = shard_of(&client, "c", "n").await;
+    let target = cluster.layout().workers.into_iter().find(|worker| worker.group != group).unwrap();
+
+    let failpoint = Failpoint::arm(&cluster, "warm");
+    let id = start(&client, shard, &target.group).await;
+    failpoint.wait_until_reached(TIMEOUT).await.unwrap();
+
+    let find_copy = format!("select nspname from pg_namespace where nspname ~ '^s{shard:04}_g'");
+    let copy = sql::rows(&target.owner_dsn(), &find_copy).await.remove(0);
+    let delay_inserts = format!("alter table {copy}.c add check (pg_sleep(600)::text = '') not valid");
+    sql::rows(&target.owner_dsn(), &delay_inserts).await;
+
+    let mut written = BTreeSet::new();
+    write_entries(&client, "c", &mut written).await;
+    failpoint.release();
+    wait_for_reason(&client, id, "the copy has not caught up").await;
+
+    client.post(&format!("/v1/admin/moves/{id}/cancel"), &json!({})).await.expect(200);
+    assert_eq!(wait_until_finished(&client, id).await["phase"], "cancelled");
+    wait_for_cleanup(&cluster, &client).await;
+
+    assert_no_lost_writes(&client, "c", &written).await;
     cluster.finish(&[]).await;
 }
 
