@@ -1,6 +1,7 @@
 //! Runs the fault suites against real processes. See [`cluster_tests::faults`].
 
 use clap::Parser;
+use cluster_tests::faults::injectors::network::{block_on, run_isolated};
 use cluster_tests::faults::{failover, moves};
 use std::process::ExitCode;
 
@@ -13,10 +14,12 @@ enum Command {
     Failover(failover::Options),
 }
 
-#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> ExitCode {
+fn main() -> ExitCode {
     match Command::parse() {
-        Command::Moves(options) => moves::run(&options).await,
-        Command::Failover(options) => failover::run(&options).await,
+        Command::Moves(options) => block_on(moves::run(&options)),
+        Command::Failover(options) => run_isolated(async || failover::run(&options).await).unwrap_or_else(|reason| {
+            eprintln!("the partition cases cannot run: {reason}");
+            block_on(failover::run(&options))
+        }),
     }
 }

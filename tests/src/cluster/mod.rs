@@ -33,6 +33,7 @@ use crate::support::processes::{binary_path, signal};
 use crate::support::{poll, processes, programs, temp};
 use http::Method;
 use rustix::process::Signal;
+use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -69,8 +70,8 @@ pub struct Cluster {
     initial_coordinator_pids: Vec<u32>,
     finished: bool,
     keep_directory: bool,
-    /// If set, each member that the test spawns runs in the cgroup `<cgroup_root>/<name>`.
-    cgroup_root: Option<PathBuf>,
+    /// The file of the network namespace for each member that has its own.
+    network_namespaces: BTreeMap<String, PathBuf>,
 }
 
 impl Cluster {
@@ -100,7 +101,7 @@ impl Cluster {
             initial_coordinator_pids: Vec::new(),
             finished: false,
             keep_directory: false,
-            cgroup_root: None,
+            network_namespaces: BTreeMap::new(),
         };
         if cluster.options.encrypted {
             let (ca, cert_dir) = (TestCa::new("cluster"), cluster.cert_dir());
@@ -293,16 +294,12 @@ impl Cluster {
     /// coordinator if `name` starts with `coordinator`, and an agent otherwise.
     pub fn start_with_config(&mut self, name: &str, config: &Path) -> u32 {
         let program = binary_path(if name.starts_with("coordinator") { "atoll" } else { "atoll-agent" });
-        let mut command = match &self.cgroup_root {
-            // The shell joins the cgroup before it execs the binary, so the member never runs
-            // outside the cgroup.
-            Some(cgroup_root) => {
-                let mut shell = Command::new("sh");
-                shell
-                    .args(["-c", "echo $$ >\"$0/cgroup.procs\" && exec \"$@\""])
-                    .arg(cgroup_root.join(name))
-                    .arg(program);
-                shell
+        let mut command = match self.network_namespaces.get(name) {
+            // nsenter executes the binary without a fork, so the child's PID is the member's.
+            Some(namespace) => {
+                let mut nsenter = Command::new("nsenter");
+                nsenter.arg(format!("--net={}", namespace.display())).arg(program);
+                nsenter
             }
             None => Command::new(program),
         };
@@ -319,9 +316,9 @@ impl Cluster {
         pid
     }
 
-    /// Makes each member that the test spawns from now on run in the cgroup `<root>/<name>`.
-    pub fn use_cgroups(&mut self, root: &Path) {
-        self.cgroup_root = Some(root.to_owned());
+    /// Makes a member run in a network namespace from its next start on.
+    pub(crate) fn use_network_namespace(&mut self, name: &str, namespace: PathBuf) {
+        self.network_namespaces.insert(name.to_owned(), namespace);
     }
 
     /// Returns the PID of the member that the test last spawned under this name.

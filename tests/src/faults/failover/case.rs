@@ -54,8 +54,6 @@ pub(super) enum Direction {
 }
 
 impl FailoverCase {
-    /// Returns all cases. The rolling restart comes first, because partitions need members that the
-    /// harness started in their cgroups.
     pub(super) fn all() -> Vec<Self> {
         use WorkerPart::{Agent, Host, Postgres};
         let mut all = vec![Self::RollingRestart];

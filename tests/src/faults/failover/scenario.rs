@@ -5,7 +5,7 @@ use super::group::{self, FAILOVER_TIMEOUT, Members, WORKERS};
 use super::rolling_restart;
 use crate::cluster::ClusterOptions;
 use crate::faults::harness::{COORDINATORS, Harness};
-use crate::faults::injectors::network::Network;
+use crate::faults::injectors::network::{self, Network};
 use crate::faults::injectors::processes::{Injection, ProcessFault, Target, WorkerPart};
 use crate::faults::injectors::{coordinator_name, kill_workers};
 use crate::faults::report::CaseReport;
@@ -50,9 +50,8 @@ const EXPECTED_LOG_LINES: [&str; 7] = [
 
 pub(super) struct FailoverScenario {
     harness: Harness,
-    /// The error explains why this machine cannot create partitions. This field must be dropped
-    /// after `harness`, because only empty cgroups can be removed.
-    network: Result<Network, String>,
+    /// `None` if this machine cannot create network namespaces.
+    network: Option<Network>,
     /// The history of each case so far. Its index determines its namespaces.
     histories: Vec<CaseHistory>,
 }
@@ -76,10 +75,9 @@ impl Scenario for FailoverScenario {
     async fn start(_first_case: FailoverCase) -> Self {
         let options = ClusterOptions { shards: 4, ..ClusterOptions::new("failover_faults").short_deadline() };
         let mut harness = Harness::start(options.workers(WORKERS).replicas(WORKERS)).await;
-        let network = Network::set_up(&harness.cluster);
-        if let Ok(network) = &network {
-            harness.cluster.use_cgroups(network.cgroups());
-        }
+        let network = if network::is_isolated() { Some(Network::attach(&mut harness.cluster).await) } else { None };
+        group::wait_until_healthy(&harness).await.unwrap_or_else(|error| panic!("{error}"));
+
         let client = harness.cluster.client();
         client.put(&format!("/v1/collections/{COLLECTION}"), &json!({"dimensions": 3})).await.expect(201);
         client.wait_until_active(COLLECTION).await;
@@ -92,13 +90,10 @@ impl Scenario for FailoverScenario {
     }
 
     fn skip_reason(&self, case: FailoverCase) -> Option<String> {
-        self.network.as_ref().err().filter(|_| case.is_partition()).cloned()
+        (case.is_partition() && self.network.is_none()).then(|| "it needs network namespaces".to_owned())
     }
 
     async fn run(&mut self, case: FailoverCase) -> CaseReport {
-        if case.is_partition() && !self.network().covers(&self.harness.cluster) {
-            rolling_restart::run(&mut self.harness).await.unwrap_or_else(|error| panic!("{error}"));
-        }
         let run = self.histories.len() as u32;
         let workload = self.harness.start_workload(mixed::roles(run));
         let mut problems = Vec::new();
@@ -217,8 +212,7 @@ impl FailoverScenario {
     async fn partition_leader(&mut self, context: &CaseContext<'_>, kill_primary: bool) -> Result<(), String> {
         let (Members { primary, standbys }, leader) = (context.members, coordinator_name(context.leader));
         for worker in standbys.iter().chain([primary]) {
-            self.network().drop_packets(&leader, &worker.name);
-            self.network().drop_packets(&worker.name, &leader);
+            self.network().cut(&leader, &worker.name);
         }
         if kill_primary {
             kill_workers(&mut self.harness.cluster, &[primary]).await;

@@ -2,7 +2,7 @@
 //! stalled disk and a reused address.
 
 pub(crate) mod failpoints;
-pub(crate) mod network;
+pub mod network;
 pub(crate) mod processes;
 pub(crate) mod slow_copy;
 mod stalled_disk;

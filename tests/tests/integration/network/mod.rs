@@ -1,0 +1,5 @@
+//! Tests that drop packets between the members of a cluster with 3 coordinators and 2 groups.
+
+mod fixture;
+mod leader_loss;
+mod unreachable_group;
