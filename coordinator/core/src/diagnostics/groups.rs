@@ -55,8 +55,8 @@ impl GroupHealth {
 
 /// Appends the findings for one group. Workers that are down are reported separately, by
 /// `check_worker`.
-pub(super) fn check_group(group: &GroupHealth, findings: &mut Vec<Finding>) {
-    findings.extend(availability_finding(group));
+pub(super) fn check_group(group: &GroupHealth, has_leader: bool, findings: &mut Vec<Finding>) {
+    findings.extend(availability_finding(group, has_leader));
 
     let GroupHealth { name, members, .. } = group;
     for MemberHealth { name: worker, .. } in members.iter().filter(|member| member.restored) {
@@ -89,7 +89,7 @@ pub(super) fn check_group(group: &GroupHealth, findings: &mut Vec<Finding>) {
 }
 
 /// Reports a missing primary, or a write quorum that is lost or barely met.
-fn availability_finding(group: &GroupHealth) -> Option<Finding> {
+fn availability_finding(group: &GroupHealth, has_leader: bool) -> Option<Finding> {
     let GroupHealth { name, has_primary, write_quorum, owns_shards, members, .. } = group;
     let write_quorum = *write_quorum as usize;
     let available = group.available_in_sync();
@@ -97,6 +97,16 @@ fn availability_finding(group: &GroupHealth) -> Option<Finding> {
         let subject = format!("group {name}");
         Finding { severity, code, subject, detail, action }
     };
+
+    // The group may be healthy on the other side of a partition, so the action must not lose data.
+    if !has_primary && !has_leader {
+        let detail = format!(
+            "this coordinator reaches neither a leader nor a primary of group {name}, so it cannot tell whether \
+             the group has one"
+        );
+        let action = "query another coordinator, or resolve the finding `no-leader` first".to_owned();
+        return Some(group_finding(Severity::Error, FindingCode::NoPrimary, detail, action));
+    }
 
     if !has_primary {
         let detail = format!("group {name} has no primary, so it accepts no writes");
@@ -206,7 +216,7 @@ mod tests {
             owns_shards: true,
             members,
         };
-        check_group(&group, &mut findings);
+        check_group(&group, true, &mut findings);
         findings.into_iter().map(|finding| (finding.code, finding.action)).collect()
     }
 
@@ -235,7 +245,7 @@ mod tests {
             GroupHealth { has_primary: true, write_quorum: 2, members: vec![first], ..GroupHealth::default() };
         let is_healthy = |group: &GroupHealth| {
             let mut findings = Vec::new();
-            check_group(group, &mut findings);
+            check_group(group, true, &mut findings);
             findings.is_empty()
         };
         assert!(is_healthy(&group));

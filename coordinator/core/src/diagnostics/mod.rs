@@ -152,7 +152,7 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
     let is_primary_visible =
         |group: &&GroupHealth| partitioned.iter().all(|worker| worker.is_standby || worker.group != group.name);
     for group in cluster.replicated_groups.iter().filter(is_primary_visible) {
-        groups::check_group(group, &mut findings);
+        groups::check_group(group, cluster.has_leader, &mut findings);
     }
 
     check_data(cluster, &mut findings);

@@ -52,6 +52,20 @@ fn healthy_cluster_has_no_findings() {
 }
 
 #[test]
+fn accepting_a_loss_is_suggested_only_with_a_leader() {
+    let member = |name: &str| MemberHealth { name: name.to_owned(), in_sync: true, ..MemberHealth::default() };
+    let group = GroupHealth { write_quorum: 2, members: vec![member("w1"), member("w2")], ..GroupHealth::default() };
+
+    for has_leader in [true, false] {
+        let findings = diagnose(&ClusterHealth { has_leader, replicated_groups: vec![group.clone()], ..healthy() });
+        let finding = findings.iter().find(|finding| finding.code == FindingCode::NoPrimary).unwrap();
+
+        assert_eq!(finding.action.contains("accept-loss"), has_leader, "{finding:?}");
+        assert_eq!(finding.detail.contains("cannot tell"), !has_leader, "{finding:?}");
+    }
+}
+
+#[test]
 fn catalog_problems_are_reported() {
     let down = vec![(2, "http://b".to_owned())];
     for (cluster, code) in [

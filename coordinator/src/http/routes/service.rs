@@ -87,6 +87,7 @@ fn not_ready_reasons(app: &AppState) -> Vec<String> {
         reasons.push(format!("{problem}; {}", status.remedy()));
     }
 
+    let has_leader = app.node.cluster_info().leader.is_some();
     let unreachable = app.findings.partitioned_workers();
     for group in routing.catalog.groups.values() {
         let name = &group.name;
@@ -94,6 +95,9 @@ fn not_ready_reasons(app: &AppState) -> Vec<String> {
             reasons.push(format!("other coordinators can reach the primary of group {name}, but this one cannot"));
         } else if !group.members.iter().any(|member| app.status_cache.was_up_recently(*member)) {
             reasons.push(format!("no worker of group {name} is responding"));
+        } else if !has_leader && !app.status_cache.was_up_recently(group.primary) {
+            // A partition also takes away the peers' reports, and the news of a failover.
+            reasons.push(format!("this coordinator reaches neither a leader nor the primary of group {name}"));
         }
     }
 

@@ -3,3 +3,4 @@
 mod fixture;
 mod leader_loss;
 mod unreachable_group;
+mod zone_loss;

@@ -1,0 +1,54 @@
+//! Verifies a coordinator that is partitioned together with one standby of each group.
+
+#![allow(clippy::unwrap_used)]
+
+use super::fixture::{self, Fixture, assert_no_failures, peers_of};
+use cluster_tests::ClusterOptions;
+use cluster_tests::api::findings;
+use cluster_tests::cluster::standbys;
+use cluster_tests::faults::injectors::coordinator_name;
+
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn partitioned_coordinator_is_not_ready_and_claims_no_lost_primary() {
+    fixture::run(ClusterOptions::new("network_zone_health").replicas(3).short_deadline(), async |fixture| {
+        let [follower, _] = peers_of(fixture.cluster.leader().await);
+        let others = peers_of(follower);
+        let generations = fixture.generations(follower).await;
+        let clients = fixture.start_clients(others);
+
+        partition_zone(fixture, follower).await;
+        fixture.wait_until_not_ready(follower, "neither a leader nor the primary").await;
+
+        let client = fixture.cluster.client_for(follower);
+        findings::wait_for(&client, "no-leader", &[]).await;
+        findings::wait_for(&client, "no-primary", &["cannot tell", "g1"]).await;
+        let report = client.get("/v1/admin/findings").await.text();
+        assert!(!report.contains("accept-loss"), "{report}");
+
+        for number in others {
+            fixture.cluster.client_for(number).get("/readyz").await.expect(200);
+        }
+
+        fixture.network.heal();
+        fixture.cluster.wait_until_ready(follower).await;
+        standbys::wait_until_healthy(&fixture.cluster.client_for(others[0])).await;
+
+        assert_no_failures(clients).await;
+        assert_eq!(fixture.generations(others[0]).await, generations);
+    });
+}
+
+async fn partition_zone(fixture: &Fixture, coordinator: u16) {
+    let name = coordinator_name(coordinator);
+    let workers = fixture.cluster.layout().workers;
+    let mut zone = vec![name.as_str()];
+
+    for group in ["g1", "g2"] {
+        let primary = standbys::primary(&fixture.cluster.client(), group).await;
+        let standby = workers.iter().find(|worker| worker.group == group && worker.name != primary).unwrap();
+        zone.push(&standby.name);
+    }
+
+    fixture.network.partition(&zone);
+}
