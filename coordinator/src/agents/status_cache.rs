@@ -13,10 +13,10 @@ use atoll_core::diagnostics::reachability::AgentReachability;
 use atoll_core::failover::{MemberStatuses, is_serving_primary};
 use atoll_core::rebalance::ShardSize;
 use atoll_core::routing::RoutingTable;
-use atoll_core::routing::replicas::is_too_stale;
+use atoll_core::routing::replicas::staleness_bounds;
 use atoll_proto::internal::agent::{AgentStatus, LARGE_NAMESPACE_ROWS, TableStats};
 use atoll_proto::internal::moves::MoveProgress;
-use atoll_proto::internal::replication::{GroupPhase, MemberStatus, ReplayLag, ReplicationState};
+use atoll_proto::internal::replication::{GroupPhase, ReplayLag, ReplicationState};
 use atoll_proto::{CatalogVersion, CollectionName, GroupId, MoveId, Namespace, ShardId, WorkerId, error_chain};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -92,6 +92,8 @@ struct PollRound {
     /// The start of the round, or `None` before the first round.
     polled_at: Option<Instant>,
     agents: BTreeMap<WorkerId, AgentStatusEntry>,
+    /// For each member of a replicated group, a time whose writes it is known to have replayed.
+    caught_up_at: BTreeMap<WorkerId, Instant>,
     /// Table statistics. A shard's come from its primary. A reference collection's (shard `None`)
     /// come from the first group whose primary has reported them.
     tables: BTreeMap<(Option<ShardId>, CollectionName), TableStats>,
@@ -202,22 +204,10 @@ impl AgentStatusCache {
         status.map(|status| status.lags).unwrap_or_default()
     }
 
-    /// Returns true if the standby's data is known to be older than `max_staleness`.
-    pub fn is_standby_stale(&self, primary: WorkerId, standby: WorkerId, max_staleness: Duration) -> bool {
-        let Some(AgentStatusEntry { status: Some(status), last_seen_at: Some(at), error, .. }) = self.entry(primary)
-        else {
-            return false;
-        };
-
-        // If the server hangs, its agent keeps reporting the last observation.
-        let is_recent =
-            |member: &&MemberStatus| at.elapsed() + Duration::from_millis(member.report.age_ms) <= RECENT_STATUS_WINDOW;
-        // An unresponsive primary may be dead, in which case it accepts no writes. Ignore the
-        // status age then, so that standbys that were caught up keep serving reads.
-        let status_age = if error.is_some() { Duration::ZERO } else { at.elapsed() };
-
-        let report = status.member.as_ref().filter(is_recent).map(|member| (member, status_age));
-        is_too_stale(standby, report, max_staleness)
+    /// Returns true unless the standby is known to have had all of its group's writes within
+    /// `max_staleness`.
+    pub fn is_standby_stale(&self, standby: WorkerId, max_staleness: Duration) -> bool {
+        self.round().caught_up_at.get(&standby).is_none_or(|at| at.elapsed() > max_staleness)
     }
 
     /// Returns the seconds since the agent last responded, or `None` if it never has.
@@ -431,6 +421,31 @@ fn visible_positions(
     routing.catalog.groups.iter().filter_map(position).collect()
 }
 
+/// Updates [`PollRound::caught_up_at`] from the primaries that responded in this round.
+fn caught_up_times(
+    agents: &BTreeMap<WorkerId, AgentStatusEntry>,
+    catalog: &Catalog,
+    previous_round: &PollRound,
+) -> BTreeMap<WorkerId, Instant> {
+    let mut times = previous_round.caught_up_at.clone();
+    times.retain(|worker, _| catalog.workers.contains_key(worker));
+
+    for entry in catalog.groups.values().filter_map(|group| agents.get(&group.primary)) {
+        let AgentStatusEntry { status: Some(status), last_seen_at: Some(seen_at), error: None, .. } = entry else {
+            continue;
+        };
+
+        for (member, staleness) in status.member.iter().flat_map(staleness_bounds) {
+            match seen_at.checked_sub(staleness) {
+                Some(caught_up_at) => times.insert(member, caught_up_at),
+                None => times.remove(&member),
+            };
+        }
+    }
+
+    times
+}
+
 /// Returns false for the statistics of a schema that is not the shard's current one. A resharded
 /// shard can keep its ID and its group, but not its generation.
 pub(super) fn is_current_table(catalog: &Catalog, table: &TableStats) -> bool {
@@ -444,7 +459,8 @@ impl PollRound {
     }
 
     fn new(agents: BTreeMap<WorkerId, AgentStatusEntry>, routing: &RoutingTable, previous_round: &Self) -> Self {
-        let mut round = Self { agents, catalog_version: Some(routing.version), ..Self::default() };
+        let caught_up_at = caught_up_times(&agents, &routing.catalog, previous_round);
+        let mut round = Self { agents, caught_up_at, catalog_version: Some(routing.version), ..Self::default() };
 
         for group in routing.catalog.groups.values() {
             let Some(status) = round.agents.get(&group.primary).and_then(|entry| entry.status.clone()) else {

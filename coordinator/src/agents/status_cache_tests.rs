@@ -6,7 +6,7 @@ use super::*;
 use atoll_core::catalog::{Catalog, CatalogCommand, ReshardedShard, testing};
 use atoll_proto::internal::agent::NamespaceRows;
 use atoll_proto::internal::replication::{
-    Incarnation, MemberReport, PostgresState, ReplicaId, WalPosition as LogPosition,
+    Incarnation, MemberReport, MemberStatus, PostgresState, ReplicaId, WalPosition as LogPosition,
 };
 use atoll_proto::{CatalogVersion, CollectionSettings, Generation, Lsn};
 
@@ -278,24 +278,32 @@ async fn has_primary_requires_a_recent_report() {
     );
 }
 
-#[tokio::test]
-async fn standby_staleness_uses_only_recent_primary_reports() {
-    let is_stale = |entry, max_seconds| {
-        let cache = cache(BTreeMap::from([(WORKERS[0], entry)]));
-        cache.is_standby_stale(WORKERS[0], WORKERS[1], Duration::from_secs(max_seconds))
+#[tokio::test(start_paused = true)]
+async fn standby_staleness_grows_until_the_primary_reports_again() {
+    let cache = cache(BTreeMap::new());
+    let is_stale = |max_seconds| cache.is_standby_stale(WORKERS[1], Duration::from_secs(max_seconds));
+    let poll = |entry| {
+        let round = PollRound::new(BTreeMap::from([(WORKERS[0], entry)]), &routing_table(), &cache.round());
+        *cache.latest.write().unwrap() = Arc::new(round);
     };
-    let reported = |seconds_ago| {
-        let last_seen_at = Instant::now().checked_sub(Duration::from_secs(seconds_ago));
-        AgentStatusEntry { last_seen_at, ..primary(0) }
-    };
-    assert!(!is_stale(reported(0), 6) && is_stale(reported(2), 6), "the status age adds to the lag");
-    let timed_out = |seconds_ago| {
-        let error = Some(Arc::new(CallError::Timeout { url: String::new() }));
-        AgentStatusEntry { error, ..reported(seconds_ago) }
-    };
-    assert!(is_stale(timed_out(0), 4) && is_stale(timed_out(4), 4), "a timeout does not discard the reported lag");
-    assert!(!is_stale(timed_out(4), 6), "an unresponsive primary may be dead, so the status age is ignored");
-    assert!(!is_stale(timed_out(6), 4) && !is_stale(primary(6_000), 4), "the report is too old to be used");
+    assert!(is_stale(u64::MAX), "no primary has reported the standby");
+
+    let reported = primary(0);
+    poll(reported.clone());
+    assert!(is_stale(4) && !is_stale(5));
+
+    tokio::time::advance(Duration::from_secs(2)).await;
+    assert!(is_stale(6) && !is_stale(7), "the status age adds to the lag");
+
+    tokio::time::advance(Duration::from_secs(20)).await;
+    poll(AgentStatusEntry { error: Some(Arc::new(CallError::Timeout { url: String::new() })), ..reported });
+    assert!(is_stale(26) && !is_stale(27), "an unreachable primary may still accept writes");
+
+    poll(primary(9_000));
+    assert!(is_stale(8) && !is_stale(9), "a hung server's agent repeats an old report");
+
+    poll(primary(0));
+    assert!(!is_stale(5));
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use atoll_core::routing::replicas::{HedgeBudget, rank_replicas};
 use atoll_postgres::pool::{ShardError, WorkerPool};
 use atoll_postgres::sql::{LsnTracking, ReadOutput, visible_lsn};
 use atoll_proto::api::search::Consistency;
-use atoll_proto::{CatalogVersion, Lsn, error_chain};
+use atoll_proto::{CatalogVersion, Lsn, WorkerId, error_chain};
 use parking_lot::{Mutex, MutexGuard};
 use std::pin::Pin;
 use std::time::Duration;
@@ -155,6 +155,13 @@ impl<'a> ReplicaReader<'a> {
         let mut round = 1;
 
         loop {
+            // During a failover, a search that no standby can serve waits for the new primary.
+            let standbys = &target.route.standbys;
+            if !standbys.is_empty() && standbys.iter().all(|standby| self.is_stale(standby.worker)) {
+                let primary = target.on_member(workers, &target.route.primary);
+                return self.read_primary(&primary, deadline, read).await;
+            }
+
             let mut failures = match self.read_hedged(&target, preference, deadline, read).await {
                 Ok((target, value)) => return (target, Ok(value)),
                 Err(failures) => failures,
@@ -346,16 +353,12 @@ impl<'a> ReplicaReader<'a> {
     }
 
     /// Returns the group's eligible replicas in the order in which to try them. Skips standbys that
-    /// exceed the search's `max_staleness`.
+    /// may exceed the search's `max_staleness`.
     fn ranked_replicas(&self, target: &ShardTarget, preference: ReplicaPreference) -> Vec<ShardTarget> {
         let route = &target.route;
-        let Searcher { statistics, workers, .. } = self.searcher;
-        let max_staleness = self.search.max_staleness;
+        let workers = &self.searcher.workers;
 
-        let is_stale = |standby| {
-            max_staleness.is_some_and(|max_lag| statistics.is_standby_stale(route.primary.worker, standby, max_lag))
-        };
-        let standbys = route.standbys.iter().filter(|standby| !is_stale(standby.worker));
+        let standbys = route.standbys.iter().filter(|standby| !self.is_stale(standby.worker));
         let members = std::iter::once(&route.primary).chain(standbys);
         let targets: Vec<ShardTarget> = members.map(|member| target.on_member(workers, member)).collect();
 
@@ -369,6 +372,10 @@ impl<'a> ReplicaReader<'a> {
         }
 
         targets
+    }
+
+    fn is_stale(&self, standby: WorkerId) -> bool {
+        self.search.max_staleness.is_some_and(|max_lag| self.searcher.statistics.is_standby_stale(standby, max_lag))
     }
 
     /// Records that a read at `target` observed nothing beyond `lsn`.

@@ -19,8 +19,8 @@ pub trait PlannerStatistics: Send + Sync {
     /// Returns true if a table has a valid `hnsw` or `vchordrq` index.
     fn has_hnsw_index(&self, shard: Option<ShardId>, collection: &CollectionName) -> bool;
 
-    /// Returns true if a standby is known to lag behind its primary by more than `max_lag`.
-    fn is_standby_stale(&self, primary: WorkerId, standby: WorkerId, max_lag: Duration) -> bool;
+    /// Returns true if a standby may lag behind its primary by more than `max_lag`.
+    fn is_standby_stale(&self, standby: WorkerId, max_lag: Duration) -> bool;
 
     /// Returns the age of a worker's row counts, or `None` if it is unknown.
     fn statistics_age_seconds(&self, worker: WorkerId) -> Option<u64>;
@@ -43,8 +43,8 @@ impl PlannerStatistics for AgentStatusCache {
         self.hnsw_ready(shard, collection)
     }
 
-    fn is_standby_stale(&self, primary: WorkerId, standby: WorkerId, max_lag: Duration) -> bool {
-        AgentStatusCache::is_standby_stale(self, primary, standby, max_lag)
+    fn is_standby_stale(&self, standby: WorkerId, max_lag: Duration) -> bool {
+        AgentStatusCache::is_standby_stale(self, standby, max_lag)
     }
 
     fn statistics_age_seconds(&self, worker: WorkerId) -> Option<u64> {

@@ -96,7 +96,7 @@ pub struct SearchRequest {
     #[serde(default)]
     pub consistency: Consistency,
     /// With `eventual` consistency, the maximum staleness of the results in milliseconds. Standbys
-    /// that are known to lag further are not used. Defaults to 10,000.
+    /// that may lag further are not used. Defaults to 10,000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_staleness_ms: Option<u32>,
     /// Controls whether results are returned when some shards fail.

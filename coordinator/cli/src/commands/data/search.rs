@@ -113,7 +113,7 @@ pub(crate) struct SearchArgs {
     /// Read only from primaries (primary), or also from standbys, which may lag (eventual).
     #[arg(long, value_parser = one_of::<Consistency>(CONSISTENCIES), default_value = "primary")]
     consistency: Consistency,
-    /// With --consistency eventual, skip standbys known to lag by more than this many milliseconds
+    /// With --consistency eventual, skip standbys that may lag by more than this many milliseconds
     /// (default: 10000).
     #[arg(long, value_name = "MS")]
     max_staleness_ms: Option<u32>,

@@ -13,4 +13,4 @@ mod staleness;
 pub use hedge_budget::HedgeBudget;
 pub use latency::LatencyEstimator;
 pub use ranking::rank_replicas;
-pub use staleness::is_too_stale;
+pub use staleness::staleness_bounds;

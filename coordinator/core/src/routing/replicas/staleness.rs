@@ -1,27 +1,31 @@
-//! Detects standbys that lag too far to serve a read with a staleness bound.
+//! Bounds the staleness of a group's members, for reads with `eventual` consistency.
 
 use atoll_proto::WorkerId;
 use atoll_proto::internal::replication::{MemberStatus, PostgresState};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Returns true if the standby is known to be staler than `max_staleness`. `primary_status` is the
-/// last status from the primary's agent, with its age.
+/// Returns, for each member, the time since it last had all of its group's writes, as of a status
+/// from the primary's agent.
 ///
-/// Returns false if the lag is unknown, for example while the group has no primary. Standby reads
-/// then continue, and there are few writes that they could miss.
-pub fn is_too_stale(
-    standby: WorkerId,
-    primary_status: Option<(&MemberStatus, Duration)>,
-    max_staleness: Duration,
-) -> bool {
-    let Some((primary, status_age)) = primary_status else { return false };
+/// The result omits a member that the status proves nothing about, such as a standby that has not
+/// connected to this primary. The caller must let that member's previous bound grow with time, because
+/// an unreachable primary may still accept writes.
+pub fn staleness_bounds(primary: &MemberStatus) -> BTreeMap<WorkerId, Duration> {
+    if primary.report.server != PostgresState::Primary {
+        return BTreeMap::new();
+    }
 
-    // A primary reports every standby that has connected to it. Any other standby may be missing
-    // all writes since the promotion.
-    let Some(lag) = primary.lags.get(&standby) else { return primary.report.server == PostgresState::Primary };
+    // The primary's own bound applies once it has become a standby.
+    let report_age = Duration::from_millis(primary.report.age_ms);
+    let mut bounds = BTreeMap::from([(primary.report.replica.worker, report_age)]);
 
     // Even a standby that was caught up when sampled may be missing later writes.
-    Duration::from_millis(lag.ms.max(primary.report.age_ms)) + status_age > max_staleness
+    for (standby, lag) in &primary.lags {
+        bounds.insert(*standby, report_age.max(Duration::from_millis(lag.ms)));
+    }
+
+    bounds
 }
 
 #[cfg(test)]
@@ -29,7 +33,6 @@ mod tests {
     use super::*;
     use atoll_proto::Generation;
     use atoll_proto::internal::replication::{Incarnation, MemberReport, ReplayLag, ReplicaId};
-    use std::collections::BTreeMap;
 
     /// Returns a primary's status, sampled 200 ms ago, in which `standby` lags by `ms`.
     fn primary(standby: WorkerId, ms: u64) -> MemberStatus {
@@ -40,25 +43,20 @@ mod tests {
     }
 
     #[test]
-    fn staleness_includes_lag_and_status_age() {
+    fn bound_is_the_larger_of_the_lag_and_the_report_age() {
         let standby = WorkerId(2);
-        let ms = Duration::from_millis;
-        let is_too_stale =
-            |lag_ms, status_age| is_too_stale(standby, Some((&primary(standby, lag_ms), status_age)), ms(10_000));
-        assert!(!is_too_stale(0, ms(900)) && !is_too_stale(9_000, ms(1_000)));
-        assert!(is_too_stale(9_000, ms(1_001)), "the status age counts too");
-        assert!(is_too_stale(0, ms(9_801)), "writes since the sample may be missing");
-        assert!(is_too_stale(u64::MAX, ms(0)));
+        let bound_ms = |lag_ms| staleness_bounds(&primary(standby, lag_ms))[&standby].as_millis();
+
+        assert_eq!(bound_ms(9_000), 9_000);
+        assert_eq!(bound_ms(0), 200, "writes since the sample may be missing");
     }
 
     #[test]
-    fn standby_that_never_connected_is_too_stale() {
+    fn only_a_primary_and_its_known_standbys_have_bounds() {
         let mut status = primary(WorkerId(2), 0);
-        let is_too_stale =
-            |status: &MemberStatus| is_too_stale(WorkerId(3), Some((status, Duration::ZERO)), Duration::MAX);
-        assert!(is_too_stale(&status));
+        assert_eq!(Vec::from_iter(staleness_bounds(&status).into_keys()), [WorkerId(1), WorkerId(2)]);
+
         status.report.server = PostgresState::Detached;
-        assert!(!is_too_stale(&status), "a server that is not the primary has no lag data");
-        assert!(!super::is_too_stale(WorkerId(3), None, Duration::ZERO), "the lag is unknown without a status");
+        assert!(staleness_bounds(&status).is_empty());
     }
 }
