@@ -126,6 +126,7 @@ nav:
       - explanation/moves.md
       - explanation/resharding.md
       - explanation/failover.md
+      - explanation/partitions.md
       - explanation/catalog-recovery.md
       - explanation/point-in-time-recovery.md
       - explanation/scaling.md

@@ -1,5 +1,7 @@
 //! HTTP client for the worker agents' internal API.
 
+use super::relay::AgentRequest;
+use super::route_finder::RouteFinder;
 use atoll_common::http::client::{CallError, InternalClient};
 use atoll_core::catalog::Worker;
 use atoll_proto::WorkerId;
@@ -18,6 +20,8 @@ use atoll_proto::internal::namespace_usage::{NAMESPACE_USAGE_PATH, UsageRequest,
 use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
 use atoll_proto::internal::server_issue::{ISSUES_PATH, ServerIssue};
 use atoll_proto::internal::sql_access::{SQL_ACCESS_PATH, SqlAccessAck};
+use atoll_raft::CatalogNode;
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 /// Sends requests to worker agents, addressed by base URL. Clones share a connection pool.
@@ -26,16 +30,25 @@ use tokio::time::Instant;
 #[derive(Clone)]
 pub struct AgentClient {
     client: InternalClient,
+    /// `None` if the client uses only direct links.
+    route_finder: Option<RouteFinder>,
 }
 
 impl AgentClient {
+    /// Creates a client that uses only direct links, and so observes this coordinator's own reachability.
     pub fn new(client: InternalClient) -> Self {
-        Self { client }
+        Self { client, route_finder: None }
+    }
+
+    /// Creates a client for control tasks. If a link is broken, it relays [`Self::status`], desired
+    /// states, and the requests for moves and archives.
+    pub fn with_relays(node: &CatalogNode) -> Self {
+        Self { client: node.client().clone(), route_finder: Some(RouteFinder::new(node.clone())) }
     }
 
     /// Returns the agent's current status, including that of its PostgreSQL server.
     pub async fn status(&self, agent_url: &str, deadline: Instant) -> Result<AgentStatus, CallError> {
-        self.client.get(agent_url, STATUS_PATH, deadline).await
+        self.send(AgentRequest::get(agent_url, STATUS_PATH), deadline).await
     }
 
     /// Like [`Self::status`], but the table statistics are sent only if they differ from those of `previous`.
@@ -145,7 +158,7 @@ impl AgentClient {
         desired: &DesiredState,
         deadline: Instant,
     ) -> Result<DesiredStateAck, CallError> {
-        self.client.put(agent_url, DESIRED_STATE_PATH, desired, deadline).await
+        self.send(AgentRequest::put(agent_url, DESIRED_STATE_PATH, desired), deadline).await
     }
 
     /// Offers the agent a copy of the catalog, and returns the position of the copy that it then stores.
@@ -171,7 +184,7 @@ impl AgentClient {
         desired: &DesiredState,
         deadline: Instant,
     ) -> Result<SqlAccessAck, CallError> {
-        self.client.put(agent_url, SQL_ACCESS_PATH, desired, deadline).await
+        self.send(AgentRequest::put(agent_url, SQL_ACCESS_PATH, desired), deadline).await
     }
 
     /// Sends the agent a command to execute one step of a shard move.
@@ -184,12 +197,12 @@ impl AgentClient {
         command: &MoveCommand,
         deadline: Instant,
     ) -> Result<MoveResponse, CallError> {
-        self.client.put(agent_url, MOVE_PATH, command, deadline).await
+        self.send(AgentRequest::put(agent_url, MOVE_PATH, command), deadline).await
     }
 
     /// Makes the agent read its repository, and returns the state of its group's archive.
     pub async fn archive_status(&self, agent_url: &str, deadline: Instant) -> Result<ArchiveStatus, CallError> {
-        self.client.get(agent_url, ARCHIVE_STATUS_PATH, deadline).await
+        self.send(AgentRequest::get(agent_url, ARCHIVE_STATUS_PATH), deadline).await
     }
 
     /// Sends a primary's agent a command for a base backup or a restore point.
@@ -199,7 +212,7 @@ impl AgentClient {
         command: &ArchiveCommand,
         deadline: Instant,
     ) -> Result<ArchiveResponse, CallError> {
-        self.client.post(agent_url, ARCHIVE_COMMAND_PATH, command, deadline).await
+        self.send(AgentRequest::post(agent_url, ARCHIVE_COMMAND_PATH, command), deadline).await
     }
 
     /// Sends the agent its group's replication state and returns the member's report. Idempotent.
@@ -210,5 +223,12 @@ impl AgentClient {
         deadline: Instant,
     ) -> Result<MemberReport, CallError> {
         self.client.put(agent_url, STATE_UPDATE_PATH, update, deadline).await
+    }
+
+    async fn send<T: DeserializeOwned>(&self, request: AgentRequest, deadline: Instant) -> Result<T, CallError> {
+        let Some(route_finder) = &self.route_finder else { return request.send(&self.client, deadline).await };
+
+        let body = Box::pin(route_finder.send(&request, deadline)).await?;
+        request.parse_response(&body)
     }
 }

@@ -9,7 +9,7 @@ use crate::cache::shared::SharedCache;
 use crate::config::Credentials;
 use crate::recall::RecallMonitor;
 use atoll_core::catalog::{Catalog, Group, Worker};
-use atoll_core::diagnostics::reachability::{UnreachableCause, find_partitions, unreachable_cause};
+use atoll_core::diagnostics::reachability::find_partitions;
 use atoll_core::diagnostics::{
     ArchiveHealth, ClusterHealth, CoordinatorPartition, GroupHealth, HotNamespace, MemberHealth, MoveHealth,
     MoveObservation, RequestCounter, StaleCopy, StallTracker, WorkerHealth, WorkerIndexes, diagnose,
@@ -143,12 +143,11 @@ impl Diagnostics {
         self.partitions().remove(&self.node.id()).unwrap_or_default()
     }
 
-    /// Returns why the Raft leader cannot send commands to `worker`, or `None` if no obstacle is
-    /// known.
-    pub fn unreachable_cause(&self, worker: WorkerId) -> Option<UnreachableCause> {
+    /// Returns true if `worker` is down, and not merely partitioned from this coordinator.
+    pub fn is_down(&self, worker: WorkerId) -> bool {
         // A worker that has not been polled yet is assumed to be up.
         let is_up = self.status_cache.is_up(worker) || self.status_cache.entry(worker).is_none();
-        unreachable_cause(worker, is_up, self.node.id(), self.node.cluster_info().leader, &self.partitions())
+        !is_up && !self.partitioned_workers().contains(&worker)
     }
 
     fn partitions(&self) -> BTreeMap<CoordinatorId, BTreeSet<WorkerId>> {
@@ -169,7 +168,6 @@ impl Diagnostics {
         let partitions = partitions.into_iter().map(|(id, workers)| CoordinatorPartition {
             coordinator: id.0,
             is_local: id == self.node.id(),
-            is_leader: cluster.leader == Some(id),
             workers: workers.iter().filter_map(|id| Some(catalog.workers.get(id)?.name.to_string())).collect(),
             includes_primary: catalog.groups.values().any(|group| workers.contains(&group.primary)),
         });

@@ -10,8 +10,6 @@ pub struct CoordinatorPartition {
     /// Whether this is the coordinator that runs the diagnostics. If so, its view of `workers` is
     /// stale.
     pub is_local: bool,
-    /// Whether the coordinator is the catalog's Raft leader.
-    pub is_leader: bool,
     /// The names of the workers that the coordinator cannot reach.
     pub workers: Vec<String>,
     /// Whether any of `workers` is a primary.
@@ -19,13 +17,11 @@ pub struct CoordinatorPartition {
 }
 
 pub(super) fn partition_finding(partition: &CoordinatorPartition) -> Finding {
-    let CoordinatorPartition { coordinator, is_local, is_leader, workers, includes_primary } = partition;
-    let (severity, impact) = match (includes_primary, is_leader) {
-        (false, _) => (Severity::Warning, "it keeps serving requests unless one of these workers becomes a primary"),
-        (true, false) => (Severity::Error, "it is not ready"),
-        (true, true) => {
-            (Severity::Error, "it is not ready, and because it is the leader, moves and collection changes are blocked")
-        }
+    let CoordinatorPartition { coordinator, is_local, workers, includes_primary } = partition;
+    let (severity, impact) = if *includes_primary {
+        (Severity::Error, "it is not ready")
+    } else {
+        (Severity::Warning, "it keeps serving requests unless one of these workers becomes a primary")
     };
 
     let mut action =

@@ -35,57 +35,12 @@ pub fn find_partitions(
     partitions
 }
 
-/// The reason why the catalog leader cannot send commands to a worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UnreachableCause {
-    /// The worker's agent or server is down.
-    Down,
-    /// The given coordinator is the leader and is partitioned from the worker.
-    LeaderPartitioned(CoordinatorId),
-}
-
-/// Returns why the leader cannot send commands to `worker`, or `None` if no obstacle is known.
-///
-/// `is_up` is the worker's state as observed by the `local` coordinator. `partitions` is the result
-/// of [`find_partitions`].
-pub fn unreachable_cause(
-    worker: WorkerId,
-    is_up: bool,
-    local: CoordinatorId,
-    leader: Option<CoordinatorId>,
-    partitions: &BTreeMap<CoordinatorId, BTreeSet<WorkerId>>,
-) -> Option<UnreachableCause> {
-    let is_partitioned = |id: &CoordinatorId| partitions.get(id).is_some_and(|workers| workers.contains(&worker));
-    if let Some(leader) = leader
-        && is_partitioned(&leader)
-    {
-        return Some(UnreachableCause::LeaderPartitioned(leader));
-    }
-
-    let is_down = !is_up && !is_partitioned(&local);
-    is_down.then_some(UnreachableCause::Down)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn workers(ids: &[u64]) -> BTreeSet<WorkerId> {
         ids.iter().copied().map(WorkerId).collect()
-    }
-
-    #[test]
-    fn only_a_partition_of_the_leader_blocks_commands() {
-        let one = CoordinatorId(1);
-        let other = CoordinatorId(2);
-        let partitions = [(one, workers(&[1]))].into();
-        let cause =
-            |worker, is_up, local, leader| unreachable_cause(WorkerId(worker), is_up, local, Some(leader), &partitions);
-        assert_eq!(cause(1, false, one, one), Some(UnreachableCause::LeaderPartitioned(one)));
-        assert_eq!(cause(1, true, other, one), Some(UnreachableCause::LeaderPartitioned(one)));
-        assert_eq!(cause(1, false, one, other), None);
-        assert_eq!(cause(2, false, one, one), Some(UnreachableCause::Down));
-        assert_eq!(cause(2, true, one, one), None);
     }
 
     #[test]

@@ -43,7 +43,7 @@ struct ArchivingPrimary {
 
 impl ClusterArchive {
     pub fn new(node: CatalogNode) -> Self {
-        Self { agents: AgentClient::new(node.client().clone()), node }
+        Self { agents: AgentClient::with_relays(&node), node }
     }
 
     /// Queries every archiving primary. A group that does not respond is reported with its error.

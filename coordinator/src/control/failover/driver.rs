@@ -9,9 +9,10 @@
 
 use super::observations::GroupObserver;
 use super::probe::{ProbeResult, probe_server};
-use super::relay::{UPDATE_TIMEOUT, build_update, relays, send_via_relay};
+use super::relay::{UPDATE_TIMEOUT, build_update, send_via_relay};
 use super::verification;
 use crate::agents::AgentClient;
+use crate::agents::relay::relays;
 use atoll_common::http::client::CallError;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Group};

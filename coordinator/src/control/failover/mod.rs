@@ -4,7 +4,6 @@
 //! reports. `atoll_core::failover` derives the next state change from those reports.
 //!
 //! - [`start`] runs a driver for each replicated group, on the leader.
-//! - [`relay_update`] forwards an update to a member that the leader cannot reach.
 //! - [`DowntimeMonitor`] records failover metrics, on every coordinator.
 
 mod downtime;
@@ -15,7 +14,7 @@ mod relay;
 mod verification;
 
 pub use downtime::DowntimeMonitor;
-pub use relay::{RELAY_PATH, is_any_reachable_via_relay, relay_update};
+pub use relay::is_any_reachable_via_relay;
 
 use crate::agents::AgentClient;
 use atoll_core::catalog::Catalog;
@@ -26,7 +25,7 @@ use std::time::Duration;
 /// nonces, which detect a data directory that was restored from a backup, are recorded in the
 /// catalog once per `nonce_interval`.
 pub fn start(node: CatalogNode, nonce_interval: Duration) -> LeaderTasks {
-    let agents = AgentClient::new(node.client().clone());
+    let agents = AgentClient::with_relays(&node);
 
     let replicated_groups = |catalog: &Catalog| {
         let replicated = catalog.groups.iter().filter(|(_, group)| group.replication.is_some());

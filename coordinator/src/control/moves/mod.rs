@@ -16,7 +16,7 @@ use std::time::Duration;
 /// Runs one task per unfinished move while this coordinator is the leader. A failed step is retried
 /// after `retry_delay`.
 pub fn start(node: CatalogNode, retry_delay: Duration) -> LeaderTasks {
-    let agents = AgentClient::new(node.client().clone());
+    let agents = AgentClient::with_relays(&node);
 
     let open_jobs = |catalog: &Catalog| {
         let open = catalog.moves.iter().filter(|(_, job)| job.is_open());

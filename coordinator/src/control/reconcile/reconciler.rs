@@ -70,7 +70,7 @@ async fn reconcile(node: &CatalogNode, status_cache: &AgentStatusCache) {
     let mut routing_watch = node.watch_routing();
     let mut state = ReconcilerState {
         status_cache: status_cache.clone(),
-        agents: AgentClient::new(node.client().clone()),
+        agents: AgentClient::with_relays(node),
         acks: BTreeMap::new(),
         in_flight: HashMap::new(),
         calls: JoinSet::new(),

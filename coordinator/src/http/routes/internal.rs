@@ -1,13 +1,13 @@
 //! The internal API for coordinators and agents: Raft messages, membership changes, worker
-//! registration, relaying the leader's replication state to agents that it cannot reach, and the
+//! registration, relaying the leader's commands to agents that it cannot reach, and the
 //! recovery of an admin key or the catalog. Every route requires the cluster secret.
 
 use super::admin::keys;
 use crate::agents::AgentClient;
+use crate::agents::relay::{self, RELAY_PATH};
 use crate::control::archive::RestoreDriver;
-use crate::control::failover::RELAY_PATH;
 use crate::control::recovery::{self, RecoverCatalogError};
-use crate::control::{failover, wal_positions};
+use crate::control::wal_positions;
 use crate::http::middleware::{audit, handle_internal};
 use crate::http::problem::{ApiError, ApiResult, rejection_problem};
 use atoll_common::ClusterSecret;
@@ -71,7 +71,7 @@ pub fn router(
         .route(REMOVE_PATH, post(remove))
         .route(REGISTER_PATH, post(register))
         .route(RESTORE_PATH, post(restore_instruction))
-        .route(RELAY_PATH, put(relay))
+        .route(RELAY_PATH, put(relay_to_agent))
         .route(RECOVER_KEY_PATH, post(recover_key))
         .route(RECOVER_CATALOG_PATH, post(recover_catalog))
         .route(HEALTH_PATH, get(move |State(node)| std::future::ready(health(&node, reachability()))))
@@ -149,10 +149,10 @@ async fn remove(State(node): State<CatalogNode>, headers: HeaderMap, body: Bytes
     Ok(json_response(to_json(&())))
 }
 
-/// Forwards a replication state update to an agent. Returns its report, or `null` on failure.
-async fn relay(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
-    let report = failover::relay_update(&node, &parse_json(&body)?).await;
-    Ok(json_response(to_json(&report)))
+/// Forwards another coordinator's request to an agent. The body of the response reports a failure.
+async fn relay_to_agent(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult {
+    let response = relay::forward(&node, parse_json(&body)?).await;
+    Ok(json_response(to_json(&response)))
 }
 
 /// Creates an admin key on the authority of the cluster secret. Every attempt is audited, because

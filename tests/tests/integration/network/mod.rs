@@ -1,6 +1,7 @@
 //! Tests that drop packets between the members of a cluster with 3 coordinators and 2 groups.
 
 mod fixture;
+mod leader_link;
 mod leader_loss;
 mod unreachable_group;
 mod zone_loss;

@@ -10,7 +10,6 @@ use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, CommandRejection, Group};
 use atoll_core::diagnostics::move_capability_finding;
-use atoll_core::diagnostics::reachability::UnreachableCause;
 use atoll_core::moves::{MoveJob, MoveSide};
 use atoll_core::rebalance::ShardSize;
 use atoll_core::routing::RoutingTable;
@@ -194,12 +193,7 @@ fn find_move_info(app: &AppState, id: MoveId) -> Result<MoveInfo, ApiError> {
 fn unreachable_reason(app: &AppState, catalog: &Catalog, group: GroupId) -> Option<String> {
     let primary = catalog.groups.get(&group)?.primary;
     let name = &catalog.workers.get(&primary)?.name;
-    Some(match app.findings.unreachable_cause(primary)? {
-        UnreachableCause::Down => format!("worker {name} is not responding (atoll doctor)"),
-        UnreachableCause::LeaderPartitioned(id) => {
-            format!("the leader, coordinator {id}, cannot reach worker {name} (atoll doctor)")
-        }
-    })
+    app.findings.is_down(primary).then(|| format!("worker {name} is not responding (atoll doctor)"))
 }
 
 /// Describes the obstacles to an open job, or to its cleanup. Returns `None` if none is known.

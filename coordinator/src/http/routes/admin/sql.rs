@@ -162,7 +162,7 @@ async fn apply_on_groups(
 ) -> Vec<PendingGroup> {
     let routing = app.node.routing_table();
     let catalog = &routing.catalog;
-    let agents = &AgentClient::new(app.node.client().clone());
+    let agents = &AgentClient::with_relays(&app.node);
 
     let mut calls = Vec::new();
     for group in catalog.groups.values() {
