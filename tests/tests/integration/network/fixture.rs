@@ -10,7 +10,7 @@ use cluster_tests::cluster::{moves, standbys};
 use cluster_tests::faults::injectors::network::{Network, run_isolated};
 use cluster_tests::support::poll;
 use cluster_tests::workload::traffic::TrafficGenerator;
-use cluster_tests::{Cluster, ClusterOptions};
+use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -94,22 +94,31 @@ impl Fixture {
         Self { cluster, network, namespaces }
     }
 
-    /// Starts a client for each of these coordinators, which writes to and reads from both groups.
+    /// Calls [`Self::start_client`] for each of these coordinators.
     pub(super) fn start_clients(&self, coordinators: [u16; 2]) -> Vec<TrafficGenerator> {
-        let start = |coordinator: u16| {
-            let key = format!("client-{coordinator}");
-            let paths: Vec<String> = self.namespaces.values().map(|name| entry_path("c", name, &key)).collect();
+        coordinators.map(|number| self.start_client(self.cluster.client_for(number), number)).into()
+    }
 
-            TrafficGenerator::start(self.cluster.client_for(coordinator), move |client, number| {
-                let path = &paths[(number / 2) as usize % paths.len()];
-                match number % 2 {
-                    0 => client.request(Method::PUT, path).json(&json!({"vector": [1, number]})),
-                    _ => client.request(Method::GET, path),
-                }
-            })
-        };
+    /// Starts a client that writes and reads its own entry on each group.
+    pub(super) fn start_client(&self, client: TestClient, client_number: u16) -> TrafficGenerator {
+        let key = format!("client-{client_number}");
+        let paths: Vec<String> = self.namespaces.values().map(|name| entry_path("c", name, &key)).collect();
 
-        coordinators.map(start).into()
+        TrafficGenerator::start(client, move |client, number| {
+            let path = &paths[(number / 2) as usize % paths.len()];
+            match number % 2 {
+                0 => client.request(Method::PUT, path).json(&json!({"vector": [1, number]})),
+                _ => client.request(Method::GET, path),
+            }
+        })
+    }
+
+    /// Returns the name of one of the group's standbys.
+    pub(super) async fn standby(&self, group: &str) -> String {
+        let primary = standbys::primary(&self.cluster.client(), group).await;
+        let mut workers = self.cluster.layout().workers.into_iter();
+
+        workers.find(|worker| worker.group == group && worker.name != primary).unwrap().name
     }
 
     /// Returns the groups' generations, which every failover increases.

@@ -3,5 +3,6 @@
 mod fixture;
 mod leader_link;
 mod leader_loss;
+mod load_balancer;
 mod unreachable_group;
 mod zone_loss;

@@ -1,7 +1,5 @@
 //! Verifies a coordinator that is partitioned together with one standby of each group.
 
-#![allow(clippy::unwrap_used)]
-
 use super::fixture::{self, Fixture, TIMEOUT, assert_no_failures, peers_of};
 use cluster_tests::ClusterOptions;
 use cluster_tests::api::entries::entry_path;
@@ -90,15 +88,8 @@ fn staleness_bound_holds_behind_a_partition() {
 }
 
 async fn partition_zone(fixture: &Fixture, coordinator: u16) {
-    let name = coordinator_name(coordinator);
-    let workers = fixture.cluster.layout().workers;
-    let mut zone = vec![name.as_str()];
+    let first = fixture.standby("g1").await;
+    let second = fixture.standby("g2").await;
 
-    for group in ["g1", "g2"] {
-        let primary = standbys::primary(&fixture.cluster.client(), group).await;
-        let standby = workers.iter().find(|worker| worker.group == group && worker.name != primary).unwrap();
-        zone.push(&standby.name);
-    }
-
-    fixture.network.partition(&zone);
+    fixture.network.partition(&[&coordinator_name(coordinator), &first, &second]);
 }
