@@ -58,8 +58,16 @@ impl SmallDisk {
     /// Fills the disk completely, and returns the path of the filler file. A worker's ballast file is
     /// deleted too, so that its agent cannot free any space.
     pub fn fill(&self) -> PathBuf {
+        // The agent deletes the ballast as the disk fills. Without this handle, the kernel could free
+        // that space after the last write below.
+        let ballast_path = self.mount_point.join("moved/postgres.ballast");
+        let ballast = std::fs::File::options().write(true).open(&ballast_path);
         self.fill_leaving(0);
-        let _ = std::fs::remove_file(self.mount_point.join("moved/postgres.ballast"));
+
+        if let Ok(ballast) = ballast {
+            let _ = std::fs::remove_file(ballast_path);
+            ballast.set_len(0).expect("failed to truncate the ballast file");
+        }
         self.fill_leaving(0)
     }
 
