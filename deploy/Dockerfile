@@ -78,7 +78,7 @@ COPY deploy/coordinator.toml /etc/atoll/
 RUN chmod 0755 /usr/local/bin/healthy /usr/local/bin/make-secrets /etc/atoll && chmod 0644 /etc/atoll/*
 USER atoll
 EXPOSE 7700 7750
-HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["healthy", "7700", "/readyz", "\"ready\":true"]
+HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["healthy", "7700", "/readyz", "\"reasons\":[]"]
 ENTRYPOINT ["atoll"]
 CMD ["serve", "--config", "/etc/atoll/coordinator.toml"]
 
@@ -124,7 +124,7 @@ COPY deploy/haproxy.cfg /etc/haproxy/haproxy.cfg
 RUN chmod 0755 /usr/local/bin/healthy && chmod 0644 /etc/haproxy/haproxy.cfg && haproxy -c -f /etc/haproxy/haproxy.cfg
 USER haproxy
 EXPOSE 7700
-HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["healthy", "7700", "/readyz", "\"ready\":true"]
+HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["healthy", "7700", "/readyz", "\"reasons\":[]"]
 # On SIGUSR1, HAProxy finishes in-flight requests before it exits. SIGTERM would abort them.
 STOPSIGNAL SIGUSR1
 ENTRYPOINT ["haproxy"]

@@ -8,6 +8,7 @@ use crate::consistency::FreshnessTracker;
 use crate::control::archive::{RestoreDriver, RestoreFlags, RestoreStartError};
 use crate::control::diagnostics::Diagnostics;
 use crate::control::failover::DowntimeMonitor;
+use crate::control::readiness::Readiness;
 use crate::control::rebalance::{PlanRunner, RebalanceScheduler, Rebalancer};
 use crate::control::reconcile::CollectionReconciler;
 use crate::control::recovery::CatalogMonitor;
@@ -31,7 +32,6 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
@@ -225,11 +225,12 @@ async fn serve_until(
     let freshness = FreshnessTracker::new(write::max_write_lifetime(config.statement_timeout()));
     let agents = AgentClient::new(node.client().clone());
     let status_cache = AgentStatusCache::start(agents, node.watch_routing(), freshness.clone());
+    let readiness = Arc::new(Readiness::new(node.clone(), status_cache.clone(), workers.clone()));
 
     let (close_internal, closed) = oneshot::channel::<()>();
-    let reachability_source = status_cache.clone();
-    let reachability = move || reachability_source.reachability();
-    let internal_router = http::routes::internal::router(node.clone(), credentials.cluster.clone(), reachability);
+    let health_source = Arc::clone(&readiness);
+    let health = move |_: &CatalogNode| health_source.peer_health();
+    let internal_router = http::routes::internal::router(node.clone(), credentials.cluster.clone(), health);
     let internal_timeouts = ServeTimeouts { headers: header_timeout, drain: Duration::from_secs(1) };
     let internal =
         tokio::spawn(http::serve(internal, internal_router, async { drop(closed.await) }, internal_timeouts));
@@ -246,6 +247,7 @@ async fn serve_until(
         workers,
         node: node.clone(),
         status_cache: status_cache.clone(),
+        readiness,
         freshness,
         metrics,
         redis,
@@ -306,7 +308,7 @@ async fn wait_for_shutdown(app: &AppState, config: &Config, stop: BoxFuture<'sta
             shutdown_delay_ms = shutdown_delay.as_millis(),
             "shutdown requested; serving until load balancers have noticed"
         );
-        app.shutting_down.store(true, Ordering::Relaxed);
+        app.readiness.begin_shutdown();
         tokio::time::sleep(shutdown_delay).await;
     }
 
@@ -454,6 +456,7 @@ struct BaseParts {
     workers: Arc<WorkerPools>,
     node: CatalogNode,
     status_cache: AgentStatusCache,
+    readiness: Arc<Readiness>,
     freshness: FreshnessTracker,
     metrics: Metrics,
     redis: Option<shared::RedisConnector>,
@@ -461,7 +464,7 @@ struct BaseParts {
 }
 
 fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> AppState {
-    let BaseParts { workers, node, status_cache, freshness, metrics, redis, embedders } = parts;
+    let BaseParts { workers, node, status_cache, readiness, freshness, metrics, redis, embedders } = parts;
     let routing_watch = node.watch_routing();
     let table_stats: Arc<dyn PlannerStatistics> = Arc::new(status_cache.clone());
 
@@ -537,7 +540,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         audit_all_requests: config.server.audit_all_requests,
         origin_policy: OriginPolicy::new(config.server.listen.ip(), &config.http_url(), &config.server.allowed_hosts),
         admission: Admission::new(&config.limits),
-        shutting_down: AtomicBool::new(false),
+        readiness,
     })
 }
 

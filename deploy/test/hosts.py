@@ -40,11 +40,11 @@ class Hosts:
         )
 
     def is_ready(self, service):
-        """Runs the container's health check. A coordinator is not ready while a worker is down."""
+        """Runs the container's health check. A coordinator fails it while a worker is down."""
         probe = (
             ("7800", "/healthz", '"postgres_up":true')
             if service in self.workers
-            else ("7700", "/readyz", '"ready":true')
+            else ("7700", "/readyz", '"reasons":[]')
         )
         return docker("exec", self.container_name(service), "healthy", *probe, must_succeed=False)
 

@@ -1,6 +1,6 @@
 //! Health checks between coordinators. Each one probes all the others every second.
 //!
-//! The results are mainly for display. They also gate promotions to voter, and show which
+//! The results decide readiness, gate promotions to voter, and show which
 //! coordinators are partitioned from workers. One-off probes gate a coordinator's startup and
 //! removal.
 
@@ -8,6 +8,7 @@ use super::comparison::SharedComparison;
 use super::node::CatalogNode;
 use atoll_common::http::client::{CallError, InternalClient};
 use atoll_core::diagnostics::reachability::AgentReachability;
+use atoll_core::diagnostics::readiness::{ImpairmentLevel, PeerLevels};
 use atoll_core::recovery::CopyPositions;
 use atoll_core::routing::RoutingTable;
 use atoll_proto::CoordinatorId;
@@ -42,6 +43,8 @@ pub struct PeerHealth {
     /// The workers that this coordinator can and cannot reach. Filled in by the HTTP handler,
     /// because the Raft layer does not track it.
     pub reachability: AgentReachability,
+    /// `None` if the coordinator should receive no requests at all. Filled in by the HTTP handler.
+    pub impairment: Option<ImpairmentLevel>,
     /// True if the coordinator cannot flush its Raft log, so that its catalog no longer changes.
     pub disk_stalled: bool,
     /// The positions of the workers' catalog copies that this coordinator knows.
@@ -58,6 +61,7 @@ impl PeerHealth {
             term: 0,
             matched: BTreeMap::new(),
             reachability: AgentReachability::default(),
+            impairment: None,
             disk_stalled: false,
             copies: CopyPositions::default(),
         }
@@ -108,6 +112,17 @@ impl CatalogNode {
     pub fn is_stalled_behind_peers(&self) -> bool {
         self.is_disk_stalled()
             && self.shared().peers.up.read().expect(UNPOISONED).values().any(|peer| !peer.disk_stalled)
+    }
+
+    /// Summarizes the impairments of the peers that passed the latest health check.
+    pub fn peer_levels(&self) -> PeerLevels {
+        let coordinators = self.routing_table().catalog.coordinators.len();
+        let peers = self.shared().peers.up.read().expect(UNPOISONED);
+
+        PeerLevels {
+            best: peers.values().filter_map(|peer| peer.impairment).min(),
+            has_majority: 2 * (peers.len() + 1) > coordinators,
+        }
     }
 
     /// Returns the worker reachability reported by each peer that passed the latest health check.

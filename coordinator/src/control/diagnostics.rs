@@ -134,12 +134,6 @@ impl Diagnostics {
 
     /// Returns the workers that other coordinators can reach but this one cannot.
     pub fn partitioned_workers(&self) -> BTreeSet<WorkerId> {
-        // Fast path: load balancers poll readiness constantly, and usually every worker is
-        // reachable.
-        if self.status_cache.reachability().unreachable.is_empty() {
-            return BTreeSet::new();
-        }
-
         self.partitions().remove(&self.node.id()).unwrap_or_default()
     }
 

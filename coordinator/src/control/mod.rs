@@ -4,6 +4,7 @@ pub mod archive;
 pub mod diagnostics;
 pub mod failover;
 pub mod moves;
+pub mod readiness;
 pub mod rebalance;
 pub mod reconcile;
 pub mod recovery;

@@ -5,6 +5,7 @@ use super::origin::OriginPolicy;
 use crate::agents::AgentStatusCache;
 use crate::config::RequestLimits;
 use crate::control::diagnostics::Diagnostics;
+use crate::control::readiness::Readiness;
 use crate::control::rebalance::Rebalancer;
 use crate::embedding::Embedders;
 use crate::read::EntryReader;
@@ -16,7 +17,6 @@ use atoll_postgres::pool::WorkerPools;
 use atoll_raft::CatalogNode;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 /// A handle to the shared state. It is a single `Arc`, because every layer clones it for each
 /// request.
@@ -52,9 +52,7 @@ pub struct AppComponents {
     pub origin_policy: OriginPolicy,
     /// The rate limits, and the API keys' shares of requests, streams and body memory.
     pub admission: Admission,
-    /// Set when shutdown begins. `/readyz` then fails, and requests are still served until load
-    /// balancers have had time to notice.
-    pub shutting_down: AtomicBool,
+    pub readiness: Arc<Readiness>,
 }
 
 impl AppState {

@@ -88,7 +88,7 @@ impl TestCoordinator {
                 Err(error) => Err(format!("{error:?}")),
             })
             .await;
-        let router = atoll_coordinator::http::routes::internal::router(node.clone(), secret(), Default::default);
+        let router = atoll_coordinator::http::routes::internal::router(node.clone(), secret(), CatalogNode::health);
         let server = tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
         Self { node, internal, dir, port, server }
     }

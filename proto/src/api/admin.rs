@@ -277,8 +277,9 @@ pub struct VersionInfo {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ReadinessResponse {
-    /// Whether the coordinator can serve requests.
+    /// Whether a load balancer should send requests to this coordinator.
     pub ready: bool,
-    /// The reasons why the coordinator is not ready.
+    /// The reasons why the coordinator cannot serve all requests. A ready coordinator can have some, if
+    /// no other coordinator would serve better.
     pub reasons: Vec<String>,
 }

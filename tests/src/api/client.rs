@@ -205,6 +205,11 @@ impl TestRequest<'_> {
 }
 
 impl TestResponse {
+    /// Returns true if this response to `/readyz` shows a coordinator that can serve all requests.
+    pub fn is_fully_ready(&self) -> bool {
+        self.status == 200 && self.json()["reasons"].as_array().is_some_and(Vec::is_empty)
+    }
+
     /// Parses the body as JSON.
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| {

@@ -346,12 +346,12 @@ impl Cluster {
         processes::is_running(pid).then_some(pid)
     }
 
-    /// Waits until the `/readyz` endpoint of the coordinator with this number returns 200.
+    /// Waits until the `/readyz` endpoint of the coordinator with this number returns 200 without a reason.
     pub async fn wait_until_ready(&self, coordinator: u16) {
         let client = self.client_for(coordinator);
         poll::until("the coordinator to be ready", START_TIMEOUT, async || {
             match client.request(Method::GET, "/readyz").try_send().await {
-                Ok(response) if response.status == 200 => Ok(()),
+                Ok(response) if response.is_fully_ready() => Ok(()),
                 Ok(response) => Err(response.text()),
                 Err(error) => Err(error),
             }

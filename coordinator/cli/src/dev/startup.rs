@@ -264,17 +264,15 @@ async fn is_worker_up(agent: &Client) -> bool {
     fetch::<AgentStatus>(agent, STATUS_PATH).await.is_some_and(|status| status.worker.is_some() && status.postgres_up)
 }
 
-/// Returns the reason why a coordinator is not ready, or `None` if it is.
+/// Returns the reason why a coordinator cannot serve all requests, or `None` if it can.
 async fn not_ready_reason(client: &Client) -> Option<String> {
     let Some(response) = probe(client, "/readyz").await else {
         return Some("no response yet".to_owned());
     };
-    if response.status.is_success() {
-        return pending_collections(client).await;
-    }
 
     match response.json::<ReadinessResponse>() {
         Ok(readiness) if !readiness.reasons.is_empty() => Some(readiness.reasons.join(", ")),
+        Ok(readiness) if readiness.ready => pending_collections(client).await,
         Ok(_) | Err(_) => Some("not ready yet".to_owned()),
     }
 }

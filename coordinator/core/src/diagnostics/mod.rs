@@ -16,6 +16,7 @@ mod moves;
 mod namespaces;
 mod partitions;
 pub mod reachability;
+pub mod readiness;
 mod reference_copies;
 mod resources;
 mod servers;

@@ -19,7 +19,7 @@ pub struct CoordinatorPartition {
 pub(super) fn partition_finding(partition: &CoordinatorPartition) -> Finding {
     let CoordinatorPartition { coordinator, is_local, workers, includes_primary } = partition;
     let (severity, impact) = if *includes_primary {
-        (Severity::Error, "it is not ready")
+        (Severity::Error, "it is not ready while another coordinator serves more groups")
     } else {
         (Severity::Warning, "it keeps serving requests unless one of these workers becomes a primary")
     };

@@ -20,11 +20,11 @@ use tokio::time::{Instant, timeout};
 
 /// Timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The minimum time between the probes that readiness checks start. It exceeds `PROBE_TIMEOUT`, so
-/// those probes never overlap.
+/// Readiness checks probe a server after this long without a response. After a failed probe, they
+/// wait only for `PROBE_TIMEOUT`, which still keeps probes from overlapping.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-/// A server is unusable after this many failed probes in a row, which outlasts a failover.
-const MAX_PROBE_FAILURES: u32 = 3;
+/// A server is unusable after this many failed probes in a row.
+const MAX_PROBE_FAILURES: u32 = 2;
 /// Failed probes no longer count if no probe has started for this long.
 const PROBE_FAILURE_TTL: Duration = Duration::from_secs(60);
 /// Timeout for the readiness check, because a load balancer waits only a second. A slower
@@ -37,8 +37,9 @@ const MAX_READINESS_PROBES: usize = 3;
 /// The probes of one server that readiness checks have started.
 #[derive(Debug, Default)]
 pub(super) struct ProbeHistory {
-    started_at: Option<Instant>,
-    /// The pool's number of responses to requests at `started_at`.
+    /// The time at which the last probe started, or a response to a request was last noticed.
+    checked_at: Option<Instant>,
+    /// The pool's number of responses to requests at `checked_at`.
     response_count: u64,
     consecutive_failures: u32,
 }
@@ -82,14 +83,15 @@ impl WorkerPools {
         let pool = self.pool(route);
         let mut history = pool.probe_history();
 
-        let age = history.started_at.map_or(Duration::MAX, |at| at.elapsed());
+        let age = history.checked_at.map_or(Duration::MAX, |at| at.elapsed());
         let has_responded = pool.scheduler.response_count() != history.response_count;
         if has_responded || age >= PROBE_FAILURE_TTL {
             history.consecutive_failures = 0;
         }
 
-        if age >= PROBE_INTERVAL {
-            history.started_at = Some(Instant::now());
+        let interval = if history.consecutive_failures > 0 { PROBE_TIMEOUT } else { PROBE_INTERVAL };
+        if has_responded || age >= interval {
+            history.checked_at = Some(Instant::now());
             history.response_count = pool.scheduler.response_count();
             if !has_responded {
                 tokio::spawn(Arc::clone(&pool).record_probe());

@@ -13,7 +13,6 @@ use crate::http::problem::{ApiError, ApiResult, rejection_problem};
 use atoll_common::ClusterSecret;
 use atoll_common::http::client::{FORWARDED_HEADER, MAX_BODY_BYTES};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, CommandRejection, RegistrationEffect};
-use atoll_core::diagnostics::reachability::AgentReachability;
 use atoll_proto::api::api_key::RECOVER_KEY_PATH;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::agent::{
@@ -54,12 +53,11 @@ const RECOVER_KEY_TIMEOUT: Duration = Duration::from_secs(5);
 /// must be shorter than the joining coordinator's own request timeout.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Builds the router of the internal API. `reachability` reports which agents this coordinator can
-/// reach.
+/// Builds the router of the internal API. `health` returns the response to a peer's health check.
 pub fn router(
     node: CatalogNode,
     secret: ClusterSecret,
-    reachability: impl Fn() -> AgentReachability + Clone + Send + Sync + 'static,
+    health: impl Fn(&CatalogNode) -> PeerHealth + Clone + Send + Sync + 'static,
 ) -> Router {
     Router::new()
         .route(APPEND_PATH, post(append))
@@ -74,7 +72,7 @@ pub fn router(
         .route(RELAY_PATH, put(relay_to_agent))
         .route(RECOVER_KEY_PATH, post(recover_key))
         .route(RECOVER_CATALOG_PATH, post(recover_catalog))
-        .route(HEALTH_PATH, get(move |State(node)| std::future::ready(health(&node, reachability()))))
+        .route(HEALTH_PATH, get(move |State(node)| std::future::ready(json_response(to_json(&health(&node))))))
         .fallback(no_such_route)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(from_fn_with_state(secret, require_secret))
@@ -181,10 +179,6 @@ async fn recover_catalog(State(node): State<CatalogNode>, body: Bytes) -> Handle
         Err(RecoverCatalogError::Propose(error)) => Err(error.into()),
         Err(RecoverCatalogError::Rejected(problem)) => Err(problem.into()),
     }
-}
-
-fn health(node: &CatalogNode, reachability: AgentReachability) -> Response {
-    json_response(to_json(&PeerHealth { reachability, ..node.health() }))
 }
 
 /// Instructs an agent while this coordinator starts. Without a restore, the error makes the agent retry.

@@ -14,7 +14,6 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 /// Check that the process is running.
 #[utoipa::path(get, path = "/healthz", tag = "service",
@@ -25,83 +24,16 @@ pub(crate) async fn healthz() -> &'static str {
 
 /// Check that the coordinator is ready to serve requests.
 ///
-/// A coordinator is ready when its catalog has caught up, all shards are placed, and it has
-/// connected to PostgreSQL at least once. It must also reach a member of every group, and every
-/// primary that other coordinators reach. It is not ready while it shuts down.
+/// A coordinator is not ready while it starts or shuts down, or while another coordinator would serve
+/// better. A group that is down for all coordinators leaves them ready, and appears in `reasons`.
 #[utoipa::path(get, path = "/readyz", tag = "service",
     responses((status = 200, description = "The coordinator is ready", body = ReadinessResponse),
         (status = 503, description = "Not ready; see `reasons`", body = ReadinessResponse)))]
 pub(crate) async fn readyz(State(app): State<AppState>) -> Response {
-    let mut reasons = not_ready_reasons(&app);
-    // With a wrong password or CA, the coordinator would receive its share of the traffic and fail
-    // all of it.
-    if reasons.is_empty() && !app.pools.verify_credentials(&app.node.routing_table()).await {
-        reasons.push("cannot connect to a worker's PostgreSQL: run `atoll doctor` for details".to_owned());
-    }
-    if reasons.is_empty() {
-        reasons = unusable_primaries(&app);
-    }
+    let readiness = app.readiness.check().await;
 
-    let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    (status, Json(ReadinessResponse { ready: reasons.is_empty(), reasons })).into_response()
-}
-
-/// Returns a reason for each primary that this coordinator cannot use, although others may be able to.
-/// A primary that its own agent reports as down is the leader's task, if there is a leader.
-fn unusable_primaries(app: &AppState) -> Vec<String> {
-    let has_leader = app.node.cluster_info().leader.is_some();
-    let mut reasons = Vec::new();
-    for route in app.node.routing_table().primaries() {
-        if app.pools.is_unusable(&route) && (app.status_cache.is_up(route.worker) || !has_leader) {
-            reasons.push(format!("cannot use the PostgreSQL of worker {}: run `atoll doctor` for details", route.name));
-        }
-    }
-    reasons
-}
-
-fn not_ready_reasons(app: &AppState) -> Vec<String> {
-    let routing = app.node.routing_table();
-    if app.shutting_down.load(Ordering::Relaxed) {
-        return vec!["the coordinator is shutting down".to_owned()];
-    }
-    let Some(cluster) = &routing.catalog.cluster else {
-        return vec!["the catalog is not loaded yet".to_owned()];
-    };
-
-    let mut reasons = Vec::new();
-    if routing.catalog.is_restoring() {
-        reasons.push(format!("the restore waits for {}", routing.catalog.restore_waits_for().join(", ")));
-    } else if !routing.is_placed() {
-        let registered = routing.catalog.full_groups().count();
-        reasons.push(format!("{registered} of {} groups have registered", cluster.initial_groups));
-    }
-
-    if !app.node.has_caught_up() {
-        reasons.push("the catalog has not caught up with the leader yet".to_owned());
-    }
-    if app.node.is_stalled_behind_peers() {
-        reasons.push("the disk is stalled, so the catalog may be outdated".to_owned());
-    }
-    let status = app.node.comparison().status();
-    if let Some(problem) = status.problem() {
-        reasons.push(format!("{problem}; {}", status.remedy()));
-    }
-
-    let has_leader = app.node.cluster_info().leader.is_some();
-    let unreachable = app.findings.partitioned_workers();
-    for group in routing.catalog.groups.values() {
-        let name = &group.name;
-        if unreachable.contains(&group.primary) {
-            reasons.push(format!("other coordinators can reach the primary of group {name}, but this one cannot"));
-        } else if !group.members.iter().any(|member| app.status_cache.was_up_recently(*member)) {
-            reasons.push(format!("no worker of group {name} is responding"));
-        } else if !has_leader && !app.status_cache.was_up_recently(group.primary) {
-            // A partition also takes away the peers' reports, and the news of a failover.
-            reasons.push(format!("this coordinator reaches neither a leader nor the primary of group {name}"));
-        }
-    }
-
-    reasons
+    let status = if readiness.ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, Json(readiness)).into_response()
 }
 
 /// Show the server's name and version.

@@ -50,8 +50,11 @@ pub(super) async fn wait_until_healthy(harness: &Harness) -> Result<(), String> 
                 let response = tokio::time::timeout(ADMIN_REQUEST_TIMEOUT, request).await;
                 let response = response.unwrap_or_else(|_| Err("request timed out".to_owned()));
                 let response = response.map_err(|error| format!("coordinator {number}: {error}"))?;
-                if response.status != 200 || (path != "/readyz" && !is_healthy(&response.json()["groups"][0], WORKERS))
-                {
+                let has_passed = match path {
+                    "/readyz" => response.is_fully_ready(),
+                    _ => response.status == 200 && is_healthy(&response.json()["groups"][0], WORKERS),
+                };
+                if !has_passed {
                     return Err(format!("coordinator {number}: {}", response.text()));
                 }
             }

@@ -283,7 +283,8 @@ impl MoveScenario {
                     let response = client.request(Method::GET, path).try_send().await?;
                     let worker_is_down = path.ends_with("workers") && response.text().contains(r#""up":false"#);
                     let is_stale = path == move_path && response.json()["phase"] != *phase;
-                    if response.status != 200 || worker_is_down || is_stale {
+                    let is_impaired = path == "/readyz" && !response.is_fully_ready();
+                    if response.status != 200 || is_impaired || worker_is_down || is_stale {
                         return Err(format!("coordinator {number}: {}", response.text()));
                     }
                 }

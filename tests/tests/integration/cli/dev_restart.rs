@@ -37,7 +37,7 @@ async fn dev_survives_hangup_and_keeps_sample_changes_on_restart() {
     signal(u32::try_from(killed_pid).unwrap(), Signal::KILL);
     poll::until("the coordinator to be restarted", PROCESS_TIMEOUT, async || {
         let ready = client.request(http::Method::GET, "/readyz").try_send().await?;
-        if coordinator_pid(&data_dir) != killed_pid && ready.status == 200 { Ok(()) } else { Err(ready.text()) }
+        if coordinator_pid(&data_dir) != killed_pid && ready.is_fully_ready() { Ok(()) } else { Err(ready.text()) }
     })
     .await;
 

@@ -60,7 +60,7 @@ async fn server_that_never_responds_to_new_connections_is_reported() {
 
     server.switch_to(None);
     findings::wait_for(&client, "worker-unreachable", &["worker w1", "no response within"]).await;
-    poll::until("the coordinator to be unready", TIMEOUT, async || {
+    poll::until("readiness to name the worker", TIMEOUT, async || {
         let text = client.get("/readyz").await.text();
         if text.contains("cannot use the PostgreSQL of worker w1") { Ok(()) } else { Err(text) }
     })

@@ -6,6 +6,7 @@
 use atoll_proto::Metric;
 use cluster_tests::cluster::layout::WorkerLayout;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
+use cluster_tests::cluster::standbys;
 use cluster_tests::data::wordnet::SampleEntry;
 use cluster_tests::data::{oracle, wordnet};
 use cluster_tests::support::poll;
@@ -185,13 +186,9 @@ async fn other_shards_stay_available(
 }
 
 async fn dead_worker_is_reported(client: &TestClient, dead_worker: &WorkerLayout) {
-    poll::until("readiness to name the group", Duration::from_secs(15), async || {
-        let response = client.get("/readyz").await;
-        if response.status == 503 && response.text().contains(&dead_worker.group) {
-            Ok(())
-        } else {
-            Err(response.text())
-        }
+    poll::until("the coordinator to name the group and stay ready", Duration::from_secs(15), async || {
+        let response = client.get("/readyz").await.expect(200);
+        if response.text().contains(&dead_worker.group) { Ok(()) } else { Err(response.text()) }
     })
     .await;
     let workers = client.get("/v1/admin/workers").await.expect(200).json();
@@ -216,6 +213,13 @@ async fn moves_with_dead_worker_are_rejected(
     dead_worker: &WorkerLayout,
     other: &str,
 ) {
+    // A move tolerates a worker that has responded within 5 s.
+    poll::until("the worker's last response to age", Duration::from_secs(15), async || {
+        let group = standbys::group(client, &dead_worker.group).await;
+        if group["members"][0]["last_seen_seconds_ago"].as_u64() >= Some(5) { Ok(()) } else { Err(group.to_string()) }
+    })
+    .await;
+
     for (from, to) in [(dead_worker.group.as_str(), other), (other, dead_worker.group.as_str())] {
         let response =
             client.post("/v1/admin/moves", &json!({"shard": placement.shards[from].first(), "to": to})).await;
@@ -239,7 +243,7 @@ async fn wait_for_recovery(client: &TestClient, entries: &[SampleEntry]) {
     assert_eq!(client.export("memory_entries", None).await.len(), entries.len());
     poll::until("the coordinator to be ready", Duration::from_secs(20), async || {
         let response = client.get("/readyz").await;
-        if response.status == 200 { Ok(()) } else { Err(response.text()) }
+        if response.is_fully_ready() { Ok(()) } else { Err(response.text()) }
     })
     .await;
     poll::until("all findings to clear", Duration::from_secs(20), async || {

@@ -4,5 +4,6 @@ mod fixture;
 mod leader_link;
 mod leader_loss;
 mod load_balancer;
+mod readiness;
 mod unreachable_group;
 mod zone_loss;

@@ -94,7 +94,12 @@ pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), Comma
         output.print_line(format_args!("{title:14}{line}"))?;
     }
 
-    output.print_line(format_args!("ready         {}", if readiness.ready { "yes" } else { "no" }))?;
+    let verdict = match (readiness.ready, readiness.reasons.is_empty()) {
+        (true, true) => "yes",
+        (true, false) => "partly",
+        (false, _) => "no",
+    };
+    output.print_line(format_args!("ready         {verdict}"))?;
     for reason in &readiness.reasons {
         output.print_line(format_args!("              {reason}"))?;
     }
@@ -103,7 +108,7 @@ pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), Comma
     output.print_line(format_args!("\n{}", groups_table(&groups.groups)))?;
     output.print_line(format_args!("\n{}", workers_table(&workers.workers)))?;
 
-    if !readiness.ready {
+    if !readiness.reasons.is_empty() {
         print_stderr("\nrun `atoll doctor` for a diagnosis and suggested fixes");
     }
     Ok(())
