@@ -102,11 +102,15 @@ impl Diagnostics {
     }
 
     /// Returns all findings, the most severe first. Agents check their schemas first, so that the
-    /// result covers a change made a moment ago. `unreachable_servers` is described in
+    /// result covers a change made a moment ago. The arguments are described in
     /// [`ClusterHealth`].
-    pub async fn findings(&self, unreachable_servers: Vec<(String, String)>) -> Vec<Finding> {
+    pub async fn findings(
+        &self,
+        unreachable_servers: Vec<(String, String)>,
+        unavailable_shards: Vec<u32>,
+    ) -> Vec<Finding> {
         let mut fresh_issues = self.fetch_issues().await;
-        let mut health = ClusterHealth { unreachable_servers, ..self.cluster_health() };
+        let mut health = ClusterHealth { unreachable_servers, unavailable_shards, ..self.cluster_health() };
 
         for worker in &mut health.workers {
             if let Some(issues) = fresh_issues.remove(&worker.name) {
@@ -216,6 +220,7 @@ impl Diagnostics {
             workers: workers.collect(),
             // Finding these requires connection attempts, so `findings` fills them in.
             unreachable_servers: Vec::new(),
+            unavailable_shards: Vec::new(),
             replicated_groups: replicated_groups.collect(),
             unconverged_collections: unconverged.collect(),
             recall_shortfalls: self.recall.shortfalls(&routing),

@@ -106,6 +106,8 @@ pub enum FindingCode {
     OrphanedRows,
     /// A worker lost a shard's schema or one of its tables, and serves empty tables instead.
     ShardEmptied,
+    /// A move has renamed a shard's schema, and has neither finished nor undone its cutover.
+    ShardUnavailable,
     /// A worker's pgvector version is too old or is not recognized.
     PgvectorOld,
     /// A worker's disk is nearly full.

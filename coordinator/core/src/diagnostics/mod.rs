@@ -79,6 +79,8 @@ pub struct ClusterHealth {
     /// Workers that are up according to their agents, but whose PostgreSQL this coordinator cannot
     /// connect to. Each item is the worker's name and `host:port: error`.
     pub unreachable_servers: Vec<(String, String)>,
+    /// The moving shards whose schemas are missing from their primaries.
+    pub unavailable_shards: Vec<u32>,
     /// The groups that have standbys.
     pub replicated_groups: Vec<GroupHealth>,
     /// The name and state of each collection whose creation, change or removal is still in
@@ -161,6 +163,7 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
     findings.extend(cluster.losses.iter().map(|(group, loss)| losses::loss_finding(group, loss)));
     findings.extend(cluster.stale_copies.iter().filter_map(reference_copies::stale_copy_finding));
 
+    findings.extend(cluster.unavailable_shards.iter().copied().map(moves::unavailable_shard_finding));
     for shard_move in &cluster.moves {
         findings.extend(moves::move_finding(shard_move));
     }

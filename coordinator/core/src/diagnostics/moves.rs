@@ -77,6 +77,18 @@ pub(super) fn move_finding(health: &MoveHealth) -> Option<Finding> {
     })
 }
 
+pub(super) fn unavailable_shard_finding(shard: u32) -> Finding {
+    Finding {
+        severity: Severity::Error,
+        code: FindingCode::ShardUnavailable,
+        subject: format!("shard {shard}"),
+        detail: format!("shard {shard} has no usable tables, because the cutover of its move was interrupted"),
+        action: "restore the leader and its links to the move's groups (see `atoll move list` and the other \
+             findings); the leader then finishes or undoes the cutover"
+            .to_owned(),
+    }
+}
+
 /// Applies [`move_capability_finding`] to a worker. Skips a worker that is down, because its status
 /// is stale.
 pub(super) fn worker_capability_finding(worker: &WorkerHealth) -> Option<Finding> {

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
+use tokio_postgres::types::Type;
 
 /// Timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -102,6 +103,15 @@ impl WorkerPools {
 }
 
 impl WorkerPool {
+    /// Returns true if the server responds and has no schema of this name.
+    pub async fn lacks_schema(&self, schema: &str) -> bool {
+        let result = self.run(Instant::now() + PROBE_TIMEOUT, async |session| {
+            session.query_typed_opt("select from pg_namespace where nspname = $1", &[(&schema, Type::TEXT)]).await
+        });
+
+        matches!(result.await, Ok(None))
+    }
+
     async fn probe_new_connection(&self) -> Result<(), ConnectError> {
         timeout(PROBE_TIMEOUT, self.manager().probe_primary())
             .await

@@ -18,6 +18,8 @@ use std::time::Duration;
 
 /// Default timeout for adding or removing a coordinator.
 const DEFAULT_MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(25);
+/// A shard is reported as unavailable if its schema is still missing after this long.
+const CUTOVER_RECHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// Show the coordinators, the leader and the state of the catalog.
 #[utoipa::path(get, path = "/v1/admin/cluster", tag = "admin",
@@ -135,6 +137,14 @@ pub(crate) async fn shards(
 #[utoipa::path(get, path = "/v1/admin/findings", tag = "admin",
     responses((status = 200, description = "The current findings", body = FindingList)))]
 pub(crate) async fn findings(State(app): State<AppState>) -> ApiResult<Json<FindingList>> {
+    let (servers, shards) = tokio::join!(unreachable_servers(&app), unavailable_shards(&app));
+
+    let findings = app.findings.findings(servers, shards).await;
+    Ok(Json(FindingList { findings }))
+}
+
+/// Returns the name and the connection error of each primary that is up according to its agent.
+async fn unreachable_servers(app: &AppState) -> Vec<(String, String)> {
     let primaries = app.node.routing_table().primaries();
     let probes = primaries.iter().filter(|route| app.status_cache.is_up(route.worker)).map(async |route| {
         // `probe_connection` returns `Some` only for an unreachable server, so `?` skips the rest.
@@ -147,10 +157,37 @@ pub(crate) async fn findings(State(app): State<AppState>) -> ApiResult<Json<Find
         let PostgresAddress { host, port, .. } = route.connect_address();
         Some((route.name.clone(), format!("{host}:{port}: {}", error_chain(&*error))))
     });
-    let unreachable = join_all(probes).await.into_iter().flatten().collect();
 
-    let findings = app.findings.findings(unreachable).await;
-    Ok(Json(FindingList { findings }))
+    join_all(probes).await.into_iter().flatten().collect()
+}
+
+/// Returns the shards whose schemas have been missing for longer than a cutover normally takes.
+async fn unavailable_shards(app: &AppState) -> Vec<u32> {
+    let mut shards = retired_shards(app).await;
+    if shards.is_empty() {
+        return shards;
+    }
+
+    tokio::time::sleep(CUTOVER_RECHECK_DELAY).await;
+    let still_retired = retired_shards(app).await;
+
+    shards.retain(|shard| still_retired.contains(shard));
+    shards
+}
+
+/// Returns the source shards whose schemas a move has renamed, although the catalog still routes to them.
+async fn retired_shards(app: &AppState) -> Vec<u32> {
+    let routing = app.node.routing_table();
+
+    let mut checks = Vec::new();
+    for job in routing.catalog.moves.values().filter(|job| job.is_open() && job.verified && !job.phase.has_switched()) {
+        for route in job.sources.iter().filter_map(|source| routing.shard(source.shard)) {
+            let pool = app.pools.pool(&route.primary);
+            checks.push(async move { pool.lacks_schema(&route.schema).await.then_some(route.shard.0) });
+        }
+    }
+
+    join_all(checks).await.into_iter().flatten().collect()
 }
 
 pub(super) fn role_name(is_primary: bool) -> String {
