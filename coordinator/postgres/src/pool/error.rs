@@ -142,6 +142,11 @@ impl ShardError {
             return Self::ConnectionLost { worker, source: error.into() };
         }
 
+        if *state == SqlState::IDLE_IN_TRANSACTION_SESSION_TIMEOUT {
+            // Through a pooler, the idle transaction may be the one that follows the commit.
+            return Self::ConnectionLost { worker, source: error.into() };
+        }
+
         if *state == SqlState::INSUFFICIENT_PRIVILEGE {
             return Self::PermissionDenied { worker, source: error };
         }

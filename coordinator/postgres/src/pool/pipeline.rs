@@ -105,6 +105,10 @@ impl<T> WriteOutput<T> {
     }
 }
 
+/// The bounds of the time for which a write transaction may wait for its coordinator's next statement.
+const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Forces a transaction that changed nothing to wait for the synchronous standbys, if there are
 /// any.
 ///
@@ -152,7 +156,17 @@ fn begin_sql(durability: Durability, deadline: Instant) -> String {
         Durability::Local => "local",
         Durability::Ephemeral => "off",
     };
-    format!("begin; {}; set local synchronous_commit = {synchronous_commit}", statement_timeout_sql(deadline))
+
+    // If this coordinator vanishes, a writer with a similar deadline must still get the row locks in time.
+    let idle_timeout =
+        (deadline.saturating_duration_since(Instant::now()) / 2).clamp(MIN_IDLE_TIMEOUT, MAX_IDLE_TIMEOUT);
+
+    format!(
+        "begin; {}; set local synchronous_commit = {synchronous_commit}; \
+         set local idle_in_transaction_session_timeout = {}",
+        statement_timeout_sql(deadline),
+        idle_timeout.as_millis()
+    )
 }
 
 impl TransactionSpec {
