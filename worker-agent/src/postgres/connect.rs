@@ -15,6 +15,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// TCP keepalives start after this idle time, to detect a network that silently drops packets.
 /// Coordinators detect it the same way.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The address and credentials for connecting to a PostgreSQL server.
@@ -116,7 +117,10 @@ impl ConnectOptions {
         let mut config = tokio_postgres::Config::new();
         config.host(&self.host).port(self.port).user(&self.user).dbname(database);
         config.application_name(application_name).connect_timeout(CONNECT_TIMEOUT);
-        config.keepalives_idle(KEEPALIVE_IDLE).tcp_user_timeout(TCP_USER_TIMEOUT);
+        config
+            .keepalives_idle(KEEPALIVE_IDLE)
+            .keepalives_interval(KEEPALIVE_INTERVAL)
+            .tcp_user_timeout(TCP_USER_TIMEOUT);
         config.options(format!(
             "-c statement_timeout={} -c lock_timeout={} -c client_min_messages=warning -c standard_conforming_strings=on \
              -c default_transaction_isolation=read\\ committed -c row_security=off {options}",

@@ -74,6 +74,8 @@ impl SessionManager {
             .application_name("atoll")
             .connect_timeout(CONNECT_TIMEOUT)
             .keepalives_idle(Duration::from_secs(10))
+            // With the system's 75 s, a connection that the server closed during a partition would stay pooled.
+            .keepalives_interval(Duration::from_secs(1))
             .tcp_user_timeout(TCP_USER_TIMEOUT);
 
         let pooler = Pooler::for_route(route, settings.statement_timeout).map(Arc::new);
