@@ -65,7 +65,12 @@ pub(super) enum ReplicaConfig<'a> {
 impl ReplicaConfig<'_> {
     pub(super) fn render(&self, timing: FailoverTiming, wal_keep_mb: u64) -> String {
         let (upstream, conninfo) = match self {
-            Self::Following { worker, conninfo } => (worker.0.to_string(), quote_conf_value(conninfo)),
+            Self::Following { worker, conninfo } => {
+                // A WAL receiver ignores `connect_timeout`. After a partition, it would wait for the kernel's
+                // next retransmission, whose delay doubles each time.
+                let conninfo = format!("{conninfo} tcp_user_timeout={}", 2 * timing.wal_receiver_timeout_ms());
+                (worker.0.to_string(), quote_conf_value(&conninfo))
+            }
             Self::Detached | Self::Primary { .. } | Self::Draining { .. } => (String::new(), quote_conf_value("")),
         };
 
