@@ -12,11 +12,12 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-const PROBE_PATH: &str = "/healthz";
+/// The padding fills a jumbo frame, so that a probe also fails on a link with a wrong MTU.
+static PROBE_PATH: LazyLock<String> = LazyLock::new(|| format!("/healthz?padding={}", "x".repeat(9_000)));
 /// The bounds of a probe's timeout, which is also the delay before it. The failover timing scales them.
 const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -125,7 +126,7 @@ impl RouteFinder {
     }
 
     async fn probe(&self, agent_url: &str, route: &Route, timeout: Duration) -> bool {
-        let request = AgentRequest::get(agent_url, PROBE_PATH);
+        let request = AgentRequest::get(agent_url, &PROBE_PATH);
         Box::pin(self.send_on(route, &request, Instant::now() + timeout)).await.is_ok()
     }
 

@@ -21,6 +21,8 @@ use tokio_postgres::{Config, Error};
 /// The bounds of the delay between connections to a misconfigured pooler.
 const MIN_POOLER_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_POOLER_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// A probe fills a jumbo frame in each direction, so that it also fails on a link with a wrong MTU.
+const PROBE_BYTES: usize = 9_000;
 
 /// A connection could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -110,7 +112,10 @@ impl SessionManager {
 
     /// Opens and verifies a connection to a primary outside the pool, and closes it.
     pub(super) async fn probe_primary(&self) -> Result<(), ConnectError> {
-        managed::Manager::create(self).await?;
+        let session = managed::Manager::create(self).await?;
+
+        let echo = format!("select '{}'", "x".repeat(PROBE_BYTES));
+        session.batch_execute(&echo).await.map_err(|error| self.classify(error))?;
 
         if self.pooler.is_some() && self.is_standby() {
             return Err(ConnectError::Pooler(PoolerProblem::Standby));

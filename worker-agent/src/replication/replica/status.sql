@@ -1,10 +1,16 @@
 -- Reads a server's replication status.
 --
+-- connected: a link that drops only large packets admits a WAL receiver, but carries no WAL. A receiver
+-- starts at the beginning of its current segment, so a message is due at once unless that segment is
+-- empty. Both message times are equal until the first one arrives.
+--
 -- has_replayed: the startup process enters RecoveryRetrieveRetryInterval only after it has tried
 -- every WAL source, so at that point it has replayed all the WAL that it ever received.
 select pg_is_in_recovery() as in_recovery,
        current_setting('primary_conninfo') <> '' or exists (select from pg_stat_wal_receiver) as receives,
-       exists (select from pg_stat_wal_receiver where status = 'streaming') as connected,
+       exists (select from pg_stat_wal_receiver
+                where status = 'streaming'
+                  and (last_msg_send_time <> last_msg_receipt_time or flushed_lsn = receive_start_lsn)) as connected,
        current_setting('atoll.follows', true) as follows,
        current_setting('atoll.synchronous_set', true) as synchronous_set,
        exists (select from pg_stat_activity
