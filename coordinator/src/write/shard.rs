@@ -18,7 +18,7 @@ use atoll_fairness::SharedQuota;
 use atoll_postgres::pool::{ShardError, WorkerPools, WriteOutput};
 use atoll_postgres::sql::idempotency::IdempotentOutcome;
 use atoll_proto::{Durability, Lsn};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use tokio::time::Instant;
 
 /// Routes and commits the parts of writes. Clones share all state.
@@ -115,8 +115,10 @@ impl ShardWriter {
     ) -> Result<T, ShardError> {
         let ShardWriteOptions { session, wait_permit, deadline, kind } = options;
         let write_guard = self.freshness.begin_write(counters);
-        let cutover_deadline = deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT);
-        let failover_deadline = deadline.min(Instant::now() + FAILOVER_WAIT_TIMEOUT);
+
+        // Each limit starts with the first wait of its kind, because an attempt can take longer than the limit.
+        let cutover_deadline = LazyLock::new(|| deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT));
+        let failover_deadline = LazyLock::new(|| deadline.min(Instant::now() + FAILOVER_WAIT_TIMEOUT));
 
         // The target may be stale, because embedding text or waiting for the writer lock took time.
         let mut target = target.clone();
@@ -126,7 +128,8 @@ impl ShardWriter {
 
         // During a failover, the old primary would reject the write or drop the connection partway.
         if self.failover.is_failing_over(&target) {
-            let Some(new_target) = self.failover.wait_for_primary(&target, failover_deadline, wait_permit).await else {
+            let Some(new_target) = self.failover.wait_for_primary(&target, *failover_deadline, wait_permit).await
+            else {
                 write_guard.mark_outcome_known();
                 return Err(no_primary_error(&target));
             };
@@ -146,7 +149,7 @@ impl ShardWriter {
             match self.retry_action(kind, &target, &error, attempts) {
                 RetryAction::Resend => {}
                 RetryAction::AwaitPrimary => {
-                    match self.failover.wait_for_primary(&target, failover_deadline, wait_permit).await {
+                    match self.failover.wait_for_primary(&target, *failover_deadline, wait_permit).await {
                         Some(new_target) => target = new_target,
                         None => break Err(error),
                     }
@@ -163,7 +166,7 @@ impl ShardWriter {
                         break Err(into_fenced(error));
                     }
 
-                    match target.follow_move(&self.routing_watch, &self.workers, cutover_deadline).await {
+                    match target.follow_move(&self.routing_watch, &self.workers, *cutover_deadline).await {
                         Relocation::Found(new_target) => target = new_target,
                         Relocation::MoveInProgress(same) => {
                             target = same;
