@@ -1,4 +1,4 @@
-//! Records that an external server has a standby.
+//! Records an external server's standbys.
 //!
 //! PostgreSQL forgets a disconnected standby that has no replication slot. A move must still wait
 //! for it, because promoting it would lose the moved shard. The record is a row on the server, so it

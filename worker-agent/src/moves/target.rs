@@ -184,28 +184,30 @@ async fn drop_progress(
     takeover_response(coverage)
 }
 
-/// Fails if this server has standbys, connected or not, and none of them has the takeover. After a
+/// Fails if an asynchronous standby of this server, connected or not, may lack the takeover. After a
 /// failure, the leader continues with the rest of the cleanup, and repeats this command later.
 async fn check_takeover_is_replicated(executor: &MoveExecutor, session: &PgSession) -> Result<(), MoveCommandError> {
-    let lists_standbys = executor.worker.config.postgres.endpoints.len() > 1;
-    let is_external = executor.worker.config.mode == WorkerMode::External;
-    let had_standby = is_external && standbys::is_recorded(session).await?;
-
-    let remedy = match standbys::wait_for_flush(session, WAIT_TIMEOUT).await? {
-        StandbyProgress::Lagging => "check the standbys' disks and network".to_owned(),
-        StandbyProgress::NoneConnected { inactive_slot: Some(slot) } => {
-            format!("start a standby, or drop the replication slot `{slot}` if its standby no longer exists")
-        }
-        StandbyProgress::NoneConnected { inactive_slot: None } if lists_standbys => {
-            "start a standby, or remove those that no longer exist from postgres.endpoints".to_owned()
-        }
-        StandbyProgress::NoneConnected { inactive_slot: None } if had_standby => {
-            "start a standby, or run `delete from atoll.known_standby` on the target if it no longer has one".to_owned()
-        }
-        StandbyProgress::NoneConnected { inactive_slot: None } | StandbyProgress::Replicated => return Ok(()),
+    let Some(progress) = standbys::wait_for_flush(session, StandbyProgress::all_flushed, WAIT_TIMEOUT).await? else {
+        return Ok(());
     };
 
-    let reason = format!("the source keeps its rows until a standby of the target has the shard: {remedy}");
+    let config = &executor.worker.config;
+    let listed = config.postgres.endpoints.len().saturating_sub(1) as i64;
+    let recorded = if config.mode == WorkerMode::External { standbys::count_recorded(session).await? } else { 0 };
+
+    let remedy = if !progress.all_flushed() {
+        "check the standbys' disks and network".to_owned()
+    } else if let Some(slot) = progress.inactive_slot {
+        format!("start all standbys, or drop the replication slot `{slot}` if its standby no longer exists")
+    } else if progress.flushed < listed {
+        "start all standbys, or remove those that no longer stream from the primary from postgres.endpoints".to_owned()
+    } else if progress.flushed < recorded {
+        "start all standbys, or run `delete from atoll.known_standbys` on the target if one no longer exists".to_owned()
+    } else {
+        return Ok(());
+    };
+
+    let reason = format!("the source keeps its rows until every standby of the target has the shard: {remedy}");
     Err(MoveCommandError::NotReady { reason })
 }
 
@@ -221,8 +223,8 @@ fn check_disk_reserve(disk: Option<DiskSpace>) -> Result<(), MoveCommandError> {
 
 /// Responds as pending if asynchronous standbys are connected, and none catches up within `timeout`.
 async fn wait_for_standby(session: &PgSession, timeout: Duration) -> Result<MoveResponse, MoveCommandError> {
-    let progress = standbys::wait_for_flush(session, timeout).await?;
-    if progress == StandbyProgress::Lagging {
+    let progress = standbys::wait_for_flush(session, StandbyProgress::any_flushed, timeout).await?;
+    if progress.is_some_and(|progress| !progress.any_flushed()) {
         return Ok(MoveResponse::pending(Some("a standby of the target must catch up".to_owned())));
     }
 

@@ -21,12 +21,15 @@ create table if not exists atoll.worker (
     only_row boolean primary key default true check (only_row),
     uid text not null
 );
-create table if not exists atoll.known_standby (
-    only_row boolean primary key default true check (only_row),
-    application_name text not null,
-    first_seen_at timestamptz not null default now()
+create table if not exists atoll.known_standbys (
+    -- A failover exchanges the roles, and so the standbys' names.
+    timeline text,
+    application_name text,
+    -- The most addresses that were connected under this name at once.
+    standby_count bigint not null,
+    primary key (timeline, application_name)
 );
-comment on table atoll.known_standby is 'moves wait for a standby while this row exists; delete it if none remains';
+comment on table atoll.known_standbys is 'moves wait for these standbys; delete all rows after removing one';
 -- Only the agent's role can read this table, which has the digests of API keys.
 create table if not exists atoll.catalog (
     only_row boolean primary key default true check (only_row),

@@ -51,7 +51,7 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
 
     ensure_extension(&session).await?;
     // `bookkeeping.sql` runs in one transaction, so its newest table stands for all.
-    if !query_exists(&session, "select to_regclass($1) is not null", "atoll.known_standby").await? {
+    if !query_exists(&session, "select to_regclass($1) is not null", "atoll.known_standbys").await? {
         let operation =
             "create the schema `atoll`; grant `create` on the database, or create the schema for the agent's user";
         session.run(operation, include_str!("bookkeeping.sql")).await?;

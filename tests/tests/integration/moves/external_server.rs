@@ -98,7 +98,7 @@ async fn source_keeps_its_rows_until_a_standby_of_the_target_has_them() {
     let config = primary.write_agent_config(&cluster, "atoll", &ports);
     let agent_pid = cluster.start_with_config("w2", &config);
     wait_for_external_worker(&client).await;
-    primary.wait_for("select count(*)::text from atoll.known_standby", "1").await;
+    primary.wait_for("select count(*)::text from atoll.known_standbys", "1").await;
     standby.kill().await;
 
     // A replication slot, a second endpoint and an earlier connection each indicate a standby.
@@ -111,7 +111,7 @@ async fn source_keeps_its_rows_until_a_standby_of_the_target_has_them() {
     cluster.wait_for_clean_exit("w2").await;
     let config = primary.write_agent_config(&cluster, "atoll", &ports[..1]);
     let agent_pid = cluster.start_with_config("w2", &config);
-    wait_for_reason(&client, id, "atoll.known_standby").await;
+    wait_for_reason(&client, id, "atoll.known_standbys").await;
 
     let retired_keys = format!("select key from retired_{id}_s0000_g1.c");
     assert_eq!(sql::rows(&cluster.layout().workers[0].dsn, &retired_keys).await, ["k"]);
@@ -150,12 +150,12 @@ async fn move_finishes_once_the_record_of_a_removed_standby_is_deleted() {
     wait_for_external_worker(&client).await;
 
     let standby = primary.create_standby(&cluster, "standby", cluster.first_port() + 202);
-    primary.wait_for("select count(*)::text from atoll.known_standby", "1").await;
+    primary.wait_for("select count(*)::text from atoll.known_standbys", "1").await;
     standby.kill().await;
 
     let id = moves::start(&client, 0, "g2").await;
-    wait_for_reason(&client, id, "delete from atoll.known_standby").await;
-    sql::rows(&primary.dsn("atoll"), "delete from atoll.known_standby returning application_name").await;
+    wait_for_reason(&client, id, "delete from atoll.known_standbys").await;
+    sql::rows(&primary.dsn("atoll"), "delete from atoll.known_standbys returning application_name").await;
 
     reshard::wait_until_done(&client, id).await;
     moves::wait_for_cleanup(&cluster, &client).await;
@@ -164,6 +164,47 @@ async fn move_finishes_once_the_record_of_a_removed_standby_is_deleted() {
     signal(agent_pid, Signal::TERM);
     cluster.wait_for_clean_exit("w2").await;
     primary.kill().await;
+    cluster.finish(&["the agent is not responding"]).await;
+}
+
+/// The other standby has the shard throughout, and neither has a replication slot.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn source_keeps_its_rows_while_one_of_two_standbys_lacks_them() {
+    let mut cluster = Cluster::start(ClusterOptions::new("move_two_standbys").workers(1).shards(1)).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    client.put(&entry_path("c", "n", "k"), &json!({"vector": [1, 2]})).await.expect(201);
+
+    let primary = ExternalPostgres::create_with_limited_user(&cluster, "primary", cluster.first_port() + 201).await;
+    let config = primary.write_agent_config(&cluster, "atoll", &[primary.port()]);
+    let agent_pid = cluster.start_with_config("w2", &config);
+    wait_for_external_worker(&client).await;
+
+    let current = primary.create_standby(&cluster, "current", cluster.first_port() + 202);
+    let lagging = primary.create_standby(&cluster, "lagging", cluster.first_port() + 203);
+    primary.wait_for("select count(*)::text from atoll.known_standbys", "2").await;
+
+    let receiver = sql::rows(&lagging.dsn("atoll"), "select pid::text from pg_stat_wal_receiver").await;
+    let receiver_pid = receiver[0].parse().unwrap();
+    signal(receiver_pid, Signal::STOP);
+
+    let id = moves::start(&client, 0, "g2").await;
+    wait_for_reason(&client, id, "every standby of the target has the shard: check").await;
+    lagging.kill().await;
+    wait_for_reason(&client, id, "atoll.known_standbys").await;
+
+    let retired_keys = format!("select key from retired_{id}_s0000_g1.c");
+    assert_eq!(sql::rows(&cluster.layout().workers[0].dsn, &retired_keys).await, ["k"]);
+
+    lagging.start();
+    reshard::wait_until_done(&client, id).await;
+    moves::wait_for_cleanup(&cluster, &client).await;
+
+    signal(agent_pid, Signal::TERM);
+    cluster.wait_for_clean_exit("w2").await;
+    for server in [primary, current, lagging] {
+        server.kill().await;
+    }
     cluster.finish(&["the agent is not responding"]).await;
 }
 

@@ -1,4 +1,4 @@
--- Checks whether an asynchronous standby has flushed the LSN $1, which defaults to this server's flush position.
+-- Counts the standbys that have flushed the LSN $1, which defaults to this server's flush position.
 -- Ignores clients that cannot be promoted: logical subscribers, and WAL archivers, which replay nothing.
 with senders as (
     select flush_lsn, replay_lsn
@@ -9,8 +9,8 @@ select lsn::text,
        current_setting('synchronous_standby_names') <> '' as is_synchronous,
        -- Without this role, all positions are null.
        exists (select from senders) and not pg_has_role('pg_read_all_stats', 'usage') as is_hidden,
-       -- This is null if no standby is connected.
-       (select bool_or(flush_lsn >= lsn) from senders where replay_lsn is not null) as has_flushed,
+       (select count(*) from senders where replay_lsn is not null) as connected,
+       (select count(*) from senders where replay_lsn is not null and flush_lsn >= lsn) as flushed,
        -- A standby that has just connected has not reported a position yet.
        (select min(slot_name::text)
           from pg_replication_slots s

@@ -9,23 +9,39 @@ use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The standbys' progress towards a WAL position of this server.
-#[derive(Debug, PartialEq, Eq)]
-pub enum StandbyProgress {
-    /// A standby has flushed the position, or commits wait for synchronous standbys.
-    Replicated,
-    /// Standbys are connected, and none has flushed the position.
-    Lagging,
-    /// No standby is connected. An inactive physical replication slot indicates that one exists.
-    NoneConnected { inactive_slot: Option<String> },
+/// The asynchronous standbys' progress towards a WAL position of this server.
+#[derive(Debug)]
+pub struct StandbyProgress {
+    pub connected: i64,
+    /// The number of connected standbys that have flushed the position.
+    pub flushed: i64,
+    /// A physical replication slot whose standby is disconnected.
+    pub inactive_slot: Option<String>,
 }
 
-/// Waits up to `timeout` for any connected standby to flush all WAL that this server has flushed.
+impl StandbyProgress {
+    /// Returns true if a standby has flushed the position, or if none is connected.
+    pub fn any_flushed(&self) -> bool {
+        self.flushed > 0 || self.connected == 0
+    }
+
+    /// Returns true if every connected standby has flushed the position.
+    pub fn all_flushed(&self) -> bool {
+        self.flushed == self.connected
+    }
+}
+
+/// Waits up to `timeout` until the progress towards this server's flush position satisfies `is_enough`.
+/// Returns the last progress, or `None` if commits wait for synchronous standbys.
 ///
 /// # Errors
 ///
 /// Fails if there are asynchronous standbys, and the agent's user may not read their positions.
-pub async fn wait_for_flush(session: &PgSession, timeout: Duration) -> Result<StandbyProgress, PgError> {
+pub async fn wait_for_flush(
+    session: &PgSession,
+    is_enough: fn(&StandbyProgress) -> bool,
+    timeout: Duration,
+) -> Result<Option<StandbyProgress>, PgError> {
     let operation = "check whether a standby has a shard";
     let started_at = Instant::now();
     let mut lsn: Option<String> = None;
@@ -33,7 +49,7 @@ pub async fn wait_for_flush(session: &PgSession, timeout: Duration) -> Result<St
     loop {
         let row = session.query_one(operation, include_str!("standby_progress.sql"), &[&lsn.as_deref()]).await?;
         if row.get("is_synchronous") {
-            return Ok(StandbyProgress::Replicated);
+            return Ok(None);
         }
 
         if row.get("is_hidden") {
@@ -42,11 +58,13 @@ pub async fn wait_for_flush(session: &PgSession, timeout: Duration) -> Result<St
             return Err(PgError::CopyBlocked { reason: reason.to_owned() });
         }
 
-        match row.get("has_flushed") {
-            None => return Ok(StandbyProgress::NoneConnected { inactive_slot: row.get("inactive_slot") }),
-            Some(true) => return Ok(StandbyProgress::Replicated),
-            Some(false) if started_at.elapsed() >= timeout => return Ok(StandbyProgress::Lagging),
-            Some(false) => {}
+        let progress = StandbyProgress {
+            connected: row.get("connected"),
+            flushed: row.get("flushed"),
+            inactive_slot: row.get("inactive_slot"),
+        };
+        if is_enough(&progress) || started_at.elapsed() >= timeout {
+            return Ok(Some(progress));
         }
 
         // The position stays fixed, because a standby never reaches the end of a busy server's WAL.
@@ -55,13 +73,15 @@ pub async fn wait_for_flush(session: &PgSession, timeout: Duration) -> Result<St
     }
 }
 
-/// Records that this server has a standby, if one is connected. Writes nothing if one is recorded.
+/// Records the connected standbys. Writes nothing if all of them are recorded.
 pub async fn record_connected(session: &PgSession) -> Result<(), PgError> {
     session.run("record a connected standby", include_str!("record_standby.sql")).await
 }
 
-/// Returns true if [`record_connected`] has found a standby, and no operator has deleted the record.
-pub async fn is_recorded(session: &PgSession) -> Result<bool, PgError> {
-    let row = session.query_opt("check for a known standby", "select from atoll.known_standby", &[]).await?;
-    Ok(row.is_some())
+/// Returns the most standbys that [`record_connected`] has found for any one primary.
+pub async fn count_recorded(session: &PgSession) -> Result<i64, PgError> {
+    let sql = "select sum(standby_count)::int8 from atoll.known_standbys group by timeline order by 1 desc limit 1";
+
+    let row = session.query_opt("count the known standbys", sql, &[]).await?;
+    Ok(row.map_or(0, |row| row.get(0)))
 }

@@ -76,7 +76,7 @@ async fn coordinator_role_can_only_read_and_write_rows() {
         "insert into atoll.deleted_rows (table_oid, namespace, key) values (1, 'n', 'k')",
         "delete from atoll.deleted_rows",
         "update atoll.index_markers set sequence = 0",
-        "delete from atoll.known_standby",
+        "delete from atoll.known_standbys",
         "delete from atoll.purged_tombstones",
         "create table atoll.mine (x int)",
     ] {
