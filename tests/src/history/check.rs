@@ -54,8 +54,15 @@ pub fn check(history: &[Operation], options: &CheckOptions) -> Vec<Violation> {
         let OperationKind::Read(read) = &operation.kind else { continue };
         for (key, observed) in &read.observed {
             violations.extend(check_value_was_written(&keys, key, *observed));
-            if read.guarantee == ReadGuarantee::Latest {
-                violations.extend(check_read_is_latest(&keys, key, *observed, operation));
+            match read.guarantee {
+                ReadGuarantee::Latest => {
+                    violations.extend(check_read_is_latest(&keys, key, *observed, operation, Duration::ZERO))
+                }
+                ReadGuarantee::Bounded(max_staleness) => {
+                    let missed = check_read_is_latest(&keys, key, *observed, operation, max_staleness);
+                    violations.extend(missed.map(|missed| Violation { kind: ViolationKind::StaleRead, ..missed }));
+                }
+                ReadGuarantee::Session | ReadGuarantee::Primary | ReadGuarantee::Eventual => {}
             }
         }
         violations.extend(batches.iter().filter_map(|batch| check_batch_is_atomic(batch, read)));
@@ -113,26 +120,31 @@ fn check_value_was_written(
     })
 }
 
-/// Checks that no write that was acknowledged before the read definitely overwrote the observed
+/// Checks that no write that was acknowledged `max_staleness` before the read definitely overwrote the observed
 /// state. `observed` is `None` if the entry was absent.
 fn check_read_is_latest(
     keys: &BTreeMap<&str, KeyHistory>,
     key: &str,
     observed: Option<ObservedValue>,
     operation: &Operation,
+    max_staleness: Duration,
 ) -> Option<Violation> {
     let writes = keys.get(key)?;
+    let required_until = operation.invoked.saturating_sub(max_staleness);
     let report = |kind, write: &KeyWrite| {
-        Some(violation(kind, key, format!("{}, but the read returned {observed:?}", describe(write))))
+        Some(violation(
+            kind,
+            key,
+            format!("{}, but the read at {:.3?} returned {observed:?}", describe(write), operation.invoked),
+        ))
     };
     match observed {
         Some(observed) => {
-            let write =
-                writes.acknowledged_between(writes.find_write(observed)?.applied_by, operation.invoked).last()?;
+            let write = writes.acknowledged_between(writes.find_write(observed)?.applied_by, required_until).last()?;
             report(if write.content.is_some() { ViolationKind::LostWrite } else { ViolationKind::LostDelete }, write)
         }
         None => {
-            let mut newer = writes.acknowledged_between(writes.latest_absence(operation.ended), operation.invoked);
+            let mut newer = writes.acknowledged_between(writes.latest_absence(operation.ended), required_until);
             report(ViolationKind::LostWrite, newer.find(|write| write.content.is_some())?)
         }
     }
@@ -190,7 +202,7 @@ fn check_session(keys: &BTreeMap<&str, KeyHistory>, session: &[&Operation]) -> V
                 let is_on_primary = match read.guarantee {
                     ReadGuarantee::Latest | ReadGuarantee::Primary => true,
                     ReadGuarantee::Session => false,
-                    ReadGuarantee::Eventual => continue,
+                    ReadGuarantee::Bounded(_) | ReadGuarantee::Eventual => continue,
                 };
                 for (key, observed) in &read.observed {
                     let Some(writes) = keys.get(key.as_str()) else { continue };
@@ -269,7 +281,7 @@ fn check_counts(history: &[Operation], min_counts: &OperationCounts) -> Vec<Viol
             OperationKind::Read(read) => match read.guarantee {
                 ReadGuarantee::Latest => counts.final_entries += read.observed.values().flatten().count(),
                 ReadGuarantee::Session | ReadGuarantee::Primary => counts.session_reads += 1,
-                ReadGuarantee::Eventual => counts.eventual_reads += 1,
+                ReadGuarantee::Bounded(_) | ReadGuarantee::Eventual => counts.eventual_reads += 1,
             },
         }
     }

@@ -297,3 +297,16 @@ fn compaction_preserves_the_allowed_final_states() {
         [true, false, false, false, false]
     );
 }
+
+#[test]
+fn bounded_read_may_miss_only_recent_writes() {
+    let read_after = |seconds, observed| {
+        let writes = history().put(1, 1).put(2, 2).wait(Duration::from_secs(seconds));
+        writes.read(2, ReadGuarantee::Bounded(Duration::from_secs(5)), &[("k", observed)]).kinds()
+    };
+
+    assert_eq!(read_after(4, Some((1, 1))), []);
+    assert_eq!(read_after(5, Some((1, 1))), [ViolationKind::StaleRead]);
+    assert_eq!(read_after(5, None), [ViolationKind::StaleRead]);
+    assert_eq!(read_after(5, Some((2, 2))), []);
+}

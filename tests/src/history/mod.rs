@@ -81,6 +81,8 @@ pub enum ReadGuarantee {
     /// reads, but does not advance the session token, so a later read from a standby may return an
     /// older version.
     Primary,
+    /// The read reflects every write that was acknowledged at least this long before it started.
+    Bounded(Duration),
     /// The read may be arbitrarily stale, but returns only values that were written.
     Eventual,
 }

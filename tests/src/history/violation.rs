@@ -35,6 +35,8 @@ pub enum ViolationKind {
     ReadYourWrites,
     /// A session read an older state of an entry than it had read before.
     NonMonotonicRead,
+    /// A read returned a state that is older than its staleness bound.
+    StaleRead,
     /// The history has too few operations for the check to be meaningful.
     TooFewOperations,
 }
@@ -51,6 +53,7 @@ impl fmt::Display for ViolationKind {
             Self::VersionOrder => "versions out of order",
             Self::ReadYourWrites => "read-your-writes violation",
             Self::NonMonotonicRead => "non-monotonic read",
+            Self::StaleRead => "stale read",
             Self::TooFewOperations => "too few operations",
         })
     }

@@ -9,6 +9,7 @@ use crate::api::client::TestResponse;
 use crate::api::entries::entry_path;
 use crate::data::seeded::SeededRng;
 use crate::history::{ObservedValue, OperationKind, ReadGuarantee, ReadOperation, WriteOperation, WriteOutcome};
+use atoll_proto::ETag;
 use http::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -144,8 +145,18 @@ impl MixedClient {
     ) -> WriteOutcome {
         let content = self.unique_number();
         let mut call = call(Method::PUT, entry_path(COLLECTION, namespace, key), Some(entry(content)));
+        let expected_version = precondition.as_ref().map(next_version);
         call.headers.extend(precondition);
-        self.write(session, call, vec![history_key(namespace, key)], Some(content)).await
+
+        let outcome = self.write(session, call, vec![history_key(namespace, key)], Some(content)).await;
+
+        // The checker rejects 2 writes with one version, so at most one of several racing writes can succeed.
+        if let (WriteOutcome::Acknowledged(versions), Some(expected)) = (&outcome, expected_version)
+            && *versions != [expected]
+        {
+            session.log.errors.push(format!("a conditional write of {key} got {versions:?}, not version {expected}"));
+        }
+        outcome
     }
 
     async fn put_batch(&mut self, session: &mut Session, namespace: &str, keys: &[String]) {
@@ -236,6 +247,11 @@ impl MixedClient {
         self.sequence += 1;
         self.sequence << 8 | self.index as u64
     }
+}
+
+/// Returns the version that a write with this precondition creates if it succeeds.
+fn next_version((_, etag): &Precondition) -> i64 {
+    etag.parse::<ETag>().map_or(1, |etag| etag.version + 1)
 }
 
 async fn session_search(session: &mut Session, namespace: &str) {
