@@ -30,6 +30,20 @@ pub struct Network {
     members: Vec<Member>,
 }
 
+/// A selection of the packets between a member and its peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Packets {
+    All,
+    Incoming,
+    Outgoing,
+    /// The peer's connections to a worker's agent.
+    AgentPort,
+    /// The peer's connections to a worker's PostgreSQL, or to a coordinator's internal port.
+    ServerPort,
+    /// Packets of more than 1,400 bytes, which a wrong MTU would drop.
+    Large,
+}
+
 #[derive(Debug)]
 struct Member {
     name: String,
@@ -77,39 +91,59 @@ impl Network {
 
     /// Drops all packets from one member to another, whichever of them opened the connection.
     pub fn drop_packets(&self, from: &str, to: &str) {
-        add_drop_rules(&[self.link(from, to)]);
+        self.drop_between(&[from], &[to], Packets::Outgoing);
     }
 
     /// Drops all packets between 2 members.
     pub fn cut(&self, first: &str, second: &str) {
-        add_drop_rules(&[self.link(first, second), self.link(second, first)]);
+        self.drop_between(&[first], &[second], Packets::All);
     }
 
     /// Drops all packets between the members of `zone` and all other members.
     pub fn partition(&self, zone: &[&str]) {
-        let mut links = Vec::new();
-        for outside in self.members.iter().filter(|member| !zone.contains(&member.name.as_str())) {
-            for inside in zone {
-                links.push(self.link(inside, &outside.name));
-                links.push(self.link(&outside.name, inside));
+        let names = self.members.iter().map(|member| member.name.as_str());
+        let outside: Vec<&str> = names.filter(|name| !zone.contains(name)).collect();
+
+        self.drop_between(zone, &outside, Packets::All);
+    }
+
+    /// Drops `packets` on each link between one of `members` and one of `peers`.
+    pub fn drop_between(&self, members: &[&str], peers: &[&str], packets: Packets) {
+        let mut matches = Vec::new();
+        for member in members {
+            for peer in peers {
+                matches.extend(self.matches(member, peer, packets));
             }
         }
 
-        add_drop_rules(&links);
+        add_drop_rules(&matches);
     }
 
     /// Drops the packets between a member and a worker's PostgreSQL. The agent stays reachable.
     pub fn close_postgres_port(&self, client: &str, worker: &str) {
-        let [_, port] = self.member(worker).ports;
-        let requests = format!("{} tcp dport {port}", self.link(client, worker));
-        let responses = format!("{} tcp sport {port}", self.link(worker, client));
-
-        add_drop_rules(&[requests, responses]);
+        self.drop_between(&[worker], &[client], Packets::ServerPort);
     }
 
     /// Ends all faults.
     pub fn heal(&self) {
         run_in_current("nft flush chain bridge faults links");
+    }
+
+    /// Returns the nftables expressions that match `packets` on one link.
+    fn matches(&self, member: &str, peer: &str, packets: Packets) -> Vec<String> {
+        let incoming = self.link(peer, member);
+        let outgoing = self.link(member, peer);
+        let [api_port, server_port] = self.member(member).ports;
+        let of_port = |port: u16| vec![format!("{incoming} tcp dport {port}"), format!("{outgoing} tcp sport {port}")];
+
+        match packets {
+            Packets::All => vec![incoming, outgoing],
+            Packets::Incoming => vec![incoming],
+            Packets::Outgoing => vec![outgoing],
+            Packets::AgentPort => of_port(api_port),
+            Packets::ServerPort => of_port(server_port),
+            Packets::Large => [incoming, outgoing].map(|link| format!("{link} meta length gt 1400")).into(),
+        }
     }
 
     /// Returns the nftables expression that matches one direction of a link.

@@ -1,0 +1,113 @@
+//! Verifies the locks, cutovers and connections that a partition interrupts.
+
+use super::fixture::{self, TIMEOUT};
+use cluster_tests::ClusterOptions;
+use cluster_tests::api::entries::entry_path;
+use cluster_tests::api::findings;
+use cluster_tests::cluster::sql::{self, SqlSession};
+use cluster_tests::cluster::{moves, reshard, standbys};
+use cluster_tests::faults::injectors::Failpoint;
+use cluster_tests::faults::injectors::network::Packets;
+use cluster_tests::support::poll;
+use futures::future::join_all;
+use serde_json::json;
+use std::time::{Duration, Instant};
+
+const COORDINATORS: [&str; 3] = ["coordinator-1", "coordinator-2", "coordinator-3"];
+/// The server's keepalives close a connection after 60 s.
+const LONG_PARTITION: Duration = Duration::from_secs(65);
+
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn coordinator_that_vanishes_during_a_patch_fails_no_other_writer() {
+    fixture::run(ClusterOptions::new("network_vanished_patch").short_deadline(), async |fixture| {
+        let client = fixture.cluster.client();
+        let dsn = fixture.cluster.layout().workers[0].owner_dsn();
+        let path = entry_path("c", &fixture.namespaces["g1"], "k");
+        let (shard, _) = moves::shard_of(&client, "c", &fixture.namespaces["g1"]).await;
+
+        // The patch gets its row lock only after the partition has started.
+        let holder = SqlSession::open(&dsn).await;
+        holder.run(&format!("begin; select from s{shard:04}_g1.c for update")).await;
+
+        let other_writer = async {
+            wait_for_session(&dsn, "wait_event_type = 'Lock' and query_start < now() - interval '150 ms'").await;
+            fixture.network.cut("coordinator-1", "w1");
+            holder.run("commit").await;
+            wait_for_session(&dsn, "state = 'idle in transaction' and backend_xid is not null").await;
+
+            fixture.cluster.client_for(2).put(&path, &json!({"vector": [3, 4]})).await
+        };
+        let patch = json!({"value": "v"});
+        let (patched, written) = tokio::join!(client.patch(&path, &patch), other_writer);
+
+        patched.expect(504);
+        written.expect(200);
+    });
+}
+
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn doctor_names_a_shard_whose_cutover_no_coordinator_can_undo() {
+    fixture::run(ClusterOptions::new("network_unusable_shard"), async |fixture| {
+        let client = fixture.cluster.client();
+        let (shard, _) = moves::shard_of(&client, "c", &fixture.namespaces["g1"]).await;
+
+        let failpoint = Failpoint::arm(&fixture.cluster, "after-retire_schema");
+        let id = moves::start(&client, shard, "g2").await;
+        assert_eq!(failpoint.wait_until_reached(TIMEOUT).await, Ok(()));
+        fixture.network.drop_between(&["w1"], &COORDINATORS, Packets::AgentPort);
+        failpoint.release();
+
+        let finding = findings::wait_for(&client, "shard-unavailable", &[&format!("shard {shard} ")]).await;
+        assert_eq!(finding["severity"], "error");
+
+        fixture.network.heal();
+        reshard::wait_until_done(&client, id).await;
+    });
+}
+
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn idle_connections_from_before_a_long_partition_fail_no_write() {
+    fixture::run(ClusterOptions::new("network_idle_connections"), async |fixture| {
+        let client = fixture.cluster.client();
+        let path = entry_path("c", &fixture.namespaces["g1"], "k");
+        let write = async |_| client.patch(&path, &json!({"value": "v"})).await.expect(200);
+        join_all((0..8).map(write)).await;
+
+        fixture.network.close_postgres_port("coordinator-1", "w1");
+        tokio::time::sleep(LONG_PARTITION).await;
+        fixture.network.heal();
+
+        join_all((0..8).map(write)).await;
+    });
+}
+
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn group_accepts_writes_again_after_losing_its_quorum() {
+    fixture::run(ClusterOptions::new("network_lost_quorum").replicas(2).short_deadline(), async |fixture| {
+        let client = fixture.cluster.client();
+        let path = entry_path("c", &fixture.namespaces["g1"], "k");
+
+        fixture.network.cut(&standbys::primary(&client, "g1").await, &fixture.standby("g1").await);
+        tokio::time::sleep(LONG_PARTITION / 3).await;
+        findings::wait_for(&client, "writes-blocked", &["g1"]).await;
+
+        fixture.network.heal();
+        let healed_at = Instant::now();
+        standbys::wait_until_healthy_with(&client, 2).await;
+        client.put(&path, &json!({"vector": [3, 4]})).await.expect(200);
+        println!("writes resumed after {:.1?}", healed_at.elapsed());
+    });
+}
+
+async fn wait_for_session(dsn: &str, condition: &str) {
+    let query = format!("select pid::text from pg_stat_activity where application_name = 'atoll' and {condition}");
+
+    poll::until(condition, TIMEOUT, async || {
+        if sql::rows(dsn, &query).await.is_empty() { Err("no session".to_owned()) } else { Ok(()) }
+    })
+    .await;
+}
