@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use cluster_tests::faults::injectors::network::{block_on, run_isolated};
-use cluster_tests::faults::{failover, moves};
+use cluster_tests::faults::{failover, moves, partitions};
 use std::process::ExitCode;
 
 /// Injects faults into a local cluster under load, and checks the clients' history
@@ -12,6 +12,8 @@ enum Command {
     Moves(moves::Options),
     /// Kill, stop, partition and restart the members of a replicated group
     Failover(failover::Options),
+    /// Drop packets on a seeded schedule, in a cluster of 2 groups that moves and splits shards (needs root)
+    Partitions(partitions::Options),
 }
 
 fn main() -> ExitCode {
@@ -21,5 +23,11 @@ fn main() -> ExitCode {
             eprintln!("the partition cases cannot run: {reason}");
             block_on(failover::run(&options))
         }),
+        Command::Partitions(options) => {
+            run_isolated(async || partitions::run(&options).await).unwrap_or_else(|reason| {
+                eprintln!("the suite cannot run: {reason}");
+                ExitCode::FAILURE
+            })
+        }
     }
 }

@@ -4,13 +4,14 @@
 //! data back, and passes the recorded history to [`crate::history::check`]. Consecutive cases share
 //! a cluster until one fails.
 //!
-//! [`moves`] and [`failover`] define the cases and their expectations. They share the
+//! [`moves`], [`failover`] and [`partitions`] define the cases and their expectations. They share the
 //! [`injectors`], the workload, the runner and the report.
 
 pub mod failover;
 mod harness;
 pub mod injectors;
 pub mod moves;
+pub mod partitions;
 mod report;
 mod runner;
 mod summary;

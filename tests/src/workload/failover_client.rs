@@ -32,6 +32,16 @@ impl FailoverClient {
         Self { coordinators: Arc::clone(&self.coordinators), current: Arc::new(AtomicUsize::new(index)) }
     }
 
+    /// Returns a client that uses only the coordinator `index`.
+    pub(super) fn pinned(&self, index: usize) -> Self {
+        Self::new(vec![self.coordinators[index].clone()])
+    }
+
+    /// Returns the base URL of the coordinator that receives the next request.
+    pub(super) fn current_url(&self) -> &str {
+        self.coordinators[self.current.load(Ordering::Relaxed) % self.coordinators.len()].base_url()
+    }
+
     pub(super) fn switch_coordinator(&self) {
         self.current.fetch_add(1, Ordering::Relaxed);
     }

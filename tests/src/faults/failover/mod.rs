@@ -6,6 +6,8 @@ mod group;
 mod rolling_restart;
 mod scenario;
 
+pub(super) use scenario::EXPECTED_LOG_LINES;
+
 use super::runner::{self, RunOptions};
 use super::summary::CaseSummary;
 use case::FailoverCase;

@@ -10,12 +10,9 @@ use crate::faults::injectors::processes::{Injection, ProcessFault, Target, Worke
 use crate::faults::injectors::{coordinator_name, kill_workers};
 use crate::faults::report::CaseReport;
 use crate::faults::runner::Scenario;
-use crate::history::{self, CheckOptions, Operation, OperationCounts, ReadGuarantee};
-use crate::support::poll;
-use crate::workload::failover_client::REQUEST_TIMEOUT;
+use crate::history::{self, CheckOptions, Operation, OperationCounts};
 use crate::workload::recorded::Workload;
-use crate::workload::recorded::mixed::{self, COLLECTION};
-use http::Method;
+use crate::workload::recorded::mixed::{self, COLLECTION, ClientTiming};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
@@ -23,6 +20,8 @@ use std::time::{Duration, Instant};
 const REQUIRED_SUCCESSES: usize = 30;
 /// The duration of a fault that requires neither an election nor a failover.
 const FAULT_DURATION: Duration = Duration::from_secs(6);
+const CLIENT_TIMING: ClientTiming =
+    ClientTiming { think_time: Duration::from_millis(8), request_timeout: Duration::from_secs(3) };
 
 /// The options for a case that stops no coordinator. See [`check_options`].
 const CHECK_OPTIONS: CheckOptions = CheckOptions {
@@ -38,7 +37,7 @@ const CHECK_OPTIONS: CheckOptions = CheckOptions {
 };
 
 /// Warnings and errors that these cases may cause, in addition to the harness's list.
-const EXPECTED_LOG_LINES: [&str; 7] = [
+pub(in crate::faults) const EXPECTED_LOG_LINES: [&str; 7] = [
     r#""code":"no-leader""#,
     r#""code":"not-enough-replicas""#,
     "a statement could not be cancelled in time",
@@ -95,7 +94,7 @@ impl Scenario for FailoverScenario {
 
     async fn run(&mut self, case: FailoverCase) -> CaseReport {
         let run = self.histories.len() as u32;
-        let workload = self.harness.start_workload(mixed::roles(run));
+        let workload = self.harness.start_workload(mixed::roles(run, CLIENT_TIMING));
         let mut problems = Vec::new();
         problems.extend(wait_until_served(&workload).await.err());
 
@@ -114,7 +113,7 @@ impl Scenario for FailoverScenario {
 
         let mut report = CaseReport { recovery_time, ..CaseReport::new(case, &recording, fault_started) };
         let mut operations = recording.into_history();
-        match self.read_back(run).await {
+        match self.harness.read_back(run).await {
             Ok(reads) => operations.extend(reads),
             Err(problem) => problems.push(problem),
         }
@@ -131,7 +130,7 @@ impl Scenario for FailoverScenario {
         let mut failures = Vec::new();
         for (run, CaseHistory { operations, options }) in (0..).zip(&self.histories) {
             let options = CheckOptions { min_counts: OperationCounts::default(), ..*options };
-            match self.read_back(run).await {
+            match self.harness.read_back(run).await {
                 Ok(reads) => {
                     let violations = history::check(&[operations.as_slice(), &reads].concat(), &options);
                     failures.extend(violations.iter().map(ToString::to_string));
@@ -255,28 +254,6 @@ impl FailoverScenario {
             let _ = group::wait_for_new_primary(&self.harness, old_primary, FAULT_DURATION).await;
         }
         wait_until_served(context.workload).await
-    }
-
-    /// Reads all namespaces of a run from the primary. `run` is an index into `histories`.
-    async fn read_back(&self, run: u32) -> Result<Vec<Operation>, String> {
-        let (harness, path) = (&self.harness, format!("/v1/collections/{COLLECTION}/search"));
-        let mut reads = Vec::new();
-        for namespace in mixed::namespaces(run) {
-            let body = mixed::search_body(&namespace, "primary");
-            let read = poll::try_until("the final read", FAILOVER_TIMEOUT, async || {
-                let invoked = harness.now();
-                let sending =
-                    harness.client.try_send(REQUEST_TIMEOUT, |client| client.request(Method::POST, &path).json(&body));
-                let response = sending.await?;
-                if response.status != 200 {
-                    return Err(response.text());
-                }
-                let read = mixed::search_result(&namespace, ReadGuarantee::Latest, &response.json());
-                Ok(harness.read_operation(invoked, read))
-            });
-            reads.push(read.await?);
-        }
-        Ok(reads)
     }
 
     fn network(&self) -> &Network {

@@ -7,6 +7,8 @@ mod placement;
 mod scenario;
 mod verify;
 
+pub(super) use scenario::EXPECTED_LOG_LINES;
+
 use super::injectors::processes::ProcessFault;
 use super::runner::{self, RunOptions};
 use case::{Action, JobKind, Moment, MoveCase, Victim};

@@ -51,7 +51,7 @@ const CHECK_OPTIONS: CheckOptions = CheckOptions {
 };
 
 /// Warnings and errors that these cases may cause, in addition to the harness's list.
-const EXPECTED_LOG_LINES: [&str; 5] = [
+pub(in crate::faults) const EXPECTED_LOG_LINES: [&str; 5] = [
     "failed to commit a move step to the catalog",
     "not registered",
     "this coordinator has not caught up with the catalog leader since it started",

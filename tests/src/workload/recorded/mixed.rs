@@ -29,19 +29,27 @@ const SHARED_KEYS: usize = 3;
 const SEARCH_LIMIT: usize = 100;
 /// The session reader switches coordinators once in this many operations, on average.
 const OPERATIONS_PER_SWITCH: usize = 6;
-/// Exceeds the API's default deadline.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_WRITE_ATTEMPTS: usize = 8;
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A precondition header and its value.
 type Precondition = (&'static str, String);
 
+/// The speed of the clients.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClientTiming {
+    /// The pause between operations.
+    pub(crate) think_time: Duration,
+    /// Must exceed the coordinators' default deadline.
+    pub(crate) request_timeout: Duration,
+}
+
 /// Returns 3 writers, a searcher and a session reader for the namespaces of `run`.
-pub(crate) fn roles(run: u32) -> Vec<Role> {
+pub(crate) fn roles(run: u32, timing: ClientTiming) -> Vec<Role> {
     let client = |index: usize| MixedClient {
         run,
         index,
+        timing,
         random: SeededRng::new(u64::from(run) << 8 | index as u64),
         sequence: 0,
         etags: BTreeMap::new(),
@@ -53,6 +61,11 @@ pub(crate) fn roles(run: u32) -> Vec<Role> {
 /// Returns the namespaces that the writers of `run` write to.
 pub(crate) fn namespaces(run: u32) -> Vec<String> {
     (0..WRITERS).map(|writer| own_namespace(run, writer)).chain([shared_namespace(run)]).collect()
+}
+
+/// Returns the namespace that only the session reader of `run` uses.
+pub(crate) fn reader_namespace(run: u32) -> String {
+    own_namespace(run, WRITERS + 1)
 }
 
 /// Returns the body of a search that lists a whole namespace.
@@ -73,6 +86,7 @@ pub(crate) fn search_result(namespace: &str, guarantee: ReadGuarantee, response:
 pub(crate) struct MixedClient {
     run: u32,
     index: usize,
+    pub(super) timing: ClientTiming,
     random: SeededRng,
     sequence: u64,
     /// The last known ETag of each entry, by [`history_key`].
@@ -91,13 +105,13 @@ impl MixedClient {
             5 => self.delete(session, &own, &batch).await,
             6..=8 => self.put_batch(session, &own, &batch).await,
             9..=10 => self.put_shared(session).await,
-            _ => session_search(session, &own).await,
+            _ => self.session_search(session, &own).await,
         }
     }
 
     pub(super) async fn search_step(&mut self, session: &mut Session) {
         let namespace = self.random_namespace();
-        let call = Call { sends_token: false, ..post("search", search_body(&namespace, "eventual")) };
+        let call = Call { sends_token: false, ..self.post(&namespace, "search", search_body(&namespace, "eventual")) };
         search(session, &call, &namespace, ReadGuarantee::Eventual).await;
     }
 
@@ -111,9 +125,9 @@ impl MixedClient {
         let batch = batch_keys(self.random.below(BATCHES));
         match self.random.below(4) {
             0 => self.put_own(session, &own, "own-0").await,
-            1 => session_search(session, &own).await,
+            1 => self.session_search(session, &own).await,
             2 => self.get(session, &namespace, &batch).await,
-            _ => session_search(session, &namespace).await,
+            _ => self.session_search(session, &namespace).await,
         }
     }
 
@@ -144,7 +158,7 @@ impl MixedClient {
         precondition: Option<Precondition>,
     ) -> WriteOutcome {
         let content = self.unique_number();
-        let mut call = call(Method::PUT, entry_path(COLLECTION, namespace, key), Some(entry(content)));
+        let mut call = self.call(namespace, Method::PUT, entry_path(COLLECTION, namespace, key), Some(entry(content)));
         let expected_version = precondition.as_ref().map(next_version);
         call.headers.extend(precondition);
 
@@ -165,14 +179,14 @@ impl MixedClient {
         for (entry, key) in entries.iter_mut().zip(keys) {
             (entry["namespace"], entry["key"]) = (json!(namespace), json!(key));
         }
-        let call = post("entries", json!({"entries": entries, "mode": "upsert"}));
+        let call = self.post(namespace, "entries", json!({"entries": entries, "mode": "upsert"}));
         self.write(session, call, history_keys(namespace, keys), Some(content)).await;
     }
 
     async fn delete(&mut self, session: &mut Session, namespace: &str, keys: &[String]) {
         let call = match keys {
-            [key] => call(Method::DELETE, entry_path(COLLECTION, namespace, key), None),
-            keys => post("entries/delete", json!({"ids": ids(namespace, keys)})),
+            [key] => self.call(namespace, Method::DELETE, entry_path(COLLECTION, namespace, key), None),
+            keys => self.post(namespace, "entries/delete", json!({"ids": ids(namespace, keys)})),
         };
         self.write(session, call, history_keys(namespace, keys), None).await;
     }
@@ -216,7 +230,7 @@ impl MixedClient {
     }
 
     async fn get(&mut self, session: &mut Session, namespace: &str, keys: &[String]) {
-        let call = post("entries/get", json!({"ids": ids(namespace, keys), "include": ["value"]}));
+        let call = self.post(namespace, "entries/get", json!({"ids": ids(namespace, keys), "include": ["value"]}));
         let invoked = session.now();
         let Some(response) = session.send(&call).await.filter(|response| response.status == 200) else { return };
         let body = response.json();
@@ -234,6 +248,23 @@ impl MixedClient {
             let key = history_key(entry["namespace"].as_str()?, entry["key"].as_str()?);
             Some((key, entry["etag"].as_str()?.to_owned()))
         }));
+    }
+
+    async fn session_search(&self, session: &mut Session, namespace: &str) {
+        let call = self.post(namespace, "search", search_body(namespace, "session"));
+        search(session, &call, namespace, ReadGuarantee::Session).await;
+    }
+
+    fn call(&self, namespace: &str, method: Method, path: String, body: Option<Value>) -> Call {
+        Call {
+            timeout: self.timing.request_timeout,
+            sends_token: true,
+            ..Call::new(namespace, method, path, body, is_served)
+        }
+    }
+
+    fn post(&self, namespace: &str, endpoint: &str, body: Value) -> Call {
+        self.call(namespace, Method::POST, format!("/v1/collections/{COLLECTION}/{endpoint}"), Some(body))
     }
 
     fn random_namespace(&mut self) -> String {
@@ -254,19 +285,19 @@ fn next_version((_, etag): &Precondition) -> i64 {
     etag.parse::<ETag>().map_or(1, |etag| etag.version + 1)
 }
 
-async fn session_search(session: &mut Session, namespace: &str) {
-    let call = post("search", search_body(namespace, "session"));
-    search(session, &call, namespace, ReadGuarantee::Session).await;
-}
-
-async fn search(session: &mut Session, call: &Call, namespace: &str, guarantee: ReadGuarantee) {
+pub(super) async fn search(session: &mut Session, call: &Call, namespace: &str, guarantee: ReadGuarantee) {
     let invoked = session.now();
     let Some(response) = session.send(call).await.filter(|response| response.status == 200) else { return };
     session.record(invoked, OperationKind::Read(search_result(namespace, guarantee, &response.json())));
 }
 
 /// Builds a read in which those `keys` that are not among `entries` are absent.
-fn read_result(namespace: &str, keys: &[String], guarantee: ReadGuarantee, entries: &Value) -> ReadOperation {
+pub(crate) fn read_result(
+    namespace: &str,
+    keys: &[String],
+    guarantee: ReadGuarantee,
+    entries: &Value,
+) -> ReadOperation {
     let parse = |entry: &Value| {
         let observed =
             ObservedValue { content: entry["value"].as_str()?.parse().ok()?, version: entry["version"].as_i64()? };
@@ -278,14 +309,6 @@ fn read_result(namespace: &str, keys: &[String], guarantee: ReadGuarantee, entri
     ReadOperation { guarantee, observed: absent.chain(present).collect() }
 }
 
-fn call(method: Method, path: String, body: Option<Value>) -> Call {
-    Call { timeout: REQUEST_TIMEOUT, sends_token: true, ..Call::new(method, path, body, is_served) }
-}
-
-fn post(endpoint: &str, body: Value) -> Call {
-    call(Method::POST, format!("/v1/collections/{COLLECTION}/{endpoint}"), Some(body))
-}
-
 /// Missing entries and failed preconditions are normal in this workload, so they count as served.
 fn is_served(response: &TestResponse) -> bool {
     response.status < 500 && ![207, 400, 422, 429].contains(&response.status)
@@ -295,7 +318,7 @@ fn entry(content: u64) -> Value {
     json!({"value": content.to_string(), "vector": [1, content % 97, 1]})
 }
 
-fn ids(namespace: &str, keys: &[String]) -> Vec<Value> {
+pub(crate) fn ids(namespace: &str, keys: &[String]) -> Vec<Value> {
     keys.iter().map(|key| json!({"namespace": namespace, "key": key})).collect()
 }
 
@@ -312,7 +335,7 @@ fn batch_keys(batch: usize) -> Vec<String> {
 }
 
 /// Returns an entry's name in the history.
-fn history_key(namespace: &str, key: &str) -> String {
+pub(super) fn history_key(namespace: &str, key: &str) -> String {
     format!("{namespace}/{key}")
 }
 

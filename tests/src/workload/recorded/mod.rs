@@ -5,15 +5,17 @@
 //! read identifies its write.
 
 pub(crate) mod mixed;
+pub(crate) mod pinned;
 mod recording;
 mod session;
 pub(crate) mod single_namespace;
 
-pub(crate) use recording::{ClientKind, Recording};
+pub(crate) use recording::{ClientKind, Recording, SentRequest};
 
 use super::failover_client::FailoverClient;
 use crate::support::poll;
 use mixed::MixedClient;
+use pinned::PinnedClient;
 use recording::ClientLog;
 use session::Session;
 use single_namespace::{ExactSearcher, IdempotentWriter, SequentialWriter};
@@ -30,6 +32,7 @@ pub(crate) enum Role {
     SequentialWriter(SequentialWriter),
     IdempotentWriter(IdempotentWriter),
     ExactSearcher(ExactSearcher),
+    Pinned(PinnedClient),
 }
 
 /// Running clients. Dropping the workload aborts them.
@@ -99,13 +102,17 @@ impl Role {
             Self::SequentialWriter(writer) => writer.step(session).await,
             Self::IdempotentWriter(writer) => writer.step(session).await,
             Self::ExactSearcher(searcher) => searcher.step(session).await,
+            Self::Pinned(client) => client.step(session).await,
         }
     }
 
     /// The pause between operations, which leaves CPU time for the cluster.
     fn think_time(&self) -> Duration {
         match self {
-            Self::MixedWriter(_) | Self::EventualSearcher(_) | Self::SessionReader(_) => Duration::from_millis(8),
+            Self::MixedWriter(client) | Self::EventualSearcher(client) | Self::SessionReader(client) => {
+                client.timing.think_time
+            }
+            Self::Pinned(_) => Duration::from_millis(400),
             Self::SequentialWriter(_) | Self::ExactSearcher(_) => Duration::from_millis(4),
             Self::IdempotentWriter(_) => Duration::from_millis(16),
         }
@@ -117,6 +124,7 @@ impl Role {
             Self::IdempotentWriter(_) => ClientKind::IdempotentWriter,
             Self::EventualSearcher(_) | Self::ExactSearcher(_) => ClientKind::Searcher,
             Self::SessionReader(_) => ClientKind::SessionReader,
+            Self::Pinned(_) => ClientKind::Pinned,
         }
     }
 
@@ -126,6 +134,7 @@ impl Role {
             Self::SequentialWriter(_) | Self::ExactSearcher(_) => shared.clone(),
             // Its deliberate timeouts must not make other clients switch coordinators.
             Self::IdempotentWriter(_) => shared.independent(0),
+            Self::Pinned(client) => shared.pinned(client.coordinator),
         }
     }
 }

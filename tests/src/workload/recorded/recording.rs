@@ -15,6 +15,8 @@ pub(crate) enum ClientKind {
     Searcher,
     /// Mixes writes, reads and `session`-consistency searches to test the session guarantees.
     SessionReader,
+    /// Stays with one coordinator, even if all of its requests fail.
+    Pinned,
 }
 
 /// Everything that one client did and observed.
@@ -22,8 +24,7 @@ pub(crate) enum ClientKind {
 pub(super) struct ClientLog {
     kind: ClientKind,
     pub(super) operations: Vec<Operation>,
-    /// The time at which each successful request of any kind ended.
-    pub(super) success_times: Vec<Duration>,
+    pub(super) requests: Vec<SentRequest>,
     /// Counts of failed requests, by status and error code or by transport error.
     pub(super) failures: BTreeMap<String, usize>,
     /// Correctness violations that the client detected itself: an unexpected response, or a write
@@ -31,6 +32,17 @@ pub(super) struct ClientLog {
     pub(super) errors: Vec<String>,
     /// The number of writes with an unknown outcome that a retry confirmed.
     pub(super) confirmed_by_retry: usize,
+}
+
+/// One attempt at a request of any kind.
+#[derive(Debug, Clone)]
+pub(crate) struct SentRequest {
+    pub(crate) coordinator_url: String,
+    pub(crate) namespace: String,
+    pub(crate) invoked: Duration,
+    pub(crate) ended: Duration,
+    /// A description of the request and its error. `None` if the request succeeded.
+    pub(crate) failure: Option<String>,
 }
 
 /// The logs of all clients of a workload.
@@ -44,11 +56,15 @@ impl ClientLog {
         Self {
             kind,
             operations: Vec::new(),
-            success_times: Vec::new(),
+            requests: Vec::new(),
             failures: BTreeMap::new(),
             errors: Vec::new(),
             confirmed_by_retry: 0,
         }
+    }
+
+    fn success_times(&self) -> impl Iterator<Item = Duration> {
+        self.requests.iter().filter(|request| request.failure.is_none()).map(|request| request.ended)
     }
 
     fn acknowledgement_times(&self) -> impl Iterator<Item = Duration> {
@@ -67,6 +83,13 @@ impl Recording {
         self.logs.into_iter().flat_map(|log| log.operations).collect()
     }
 
+    /// Returns all requests, in the order in which they were sent.
+    pub(crate) fn requests(&self) -> Vec<SentRequest> {
+        let mut requests: Vec<SentRequest> = self.logs.iter().flat_map(|log| log.requests.clone()).collect();
+        requests.sort_by_key(|request| request.invoked);
+        requests
+    }
+
     /// Returns the longest time in which one writer had no write acknowledged. Like the other gap
     /// functions, it ignores gaps that ended before `since`.
     pub(crate) fn write_gap(&self, since: Duration) -> Duration {
@@ -81,7 +104,7 @@ impl Recording {
 
     /// Returns the longest time without a successful search.
     pub(crate) fn search_gap(&self, since: Duration) -> Duration {
-        longest_gap(self.of_kind(ClientKind::Searcher).flat_map(|log| log.success_times.iter().copied()), since)
+        longest_gap(self.of_kind(ClientKind::Searcher).flat_map(ClientLog::success_times), since)
     }
 
     /// Counts the acknowledged writes of `ClientKind::Writer` clients only.
@@ -106,6 +129,7 @@ impl Recording {
                 ClientKind::IdempotentWriter => "idempotent writer",
                 ClientKind::Searcher => "searcher",
                 ClientKind::SessionReader => "session reader",
+                ClientKind::Pinned => "pinned client",
             };
             for (reason, count) in &log.failures {
                 *failures.entry(format!("{reason} ({client})")).or_default() += count;

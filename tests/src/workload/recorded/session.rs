@@ -2,7 +2,7 @@
 //!
 //! A request that carries the latest token must see the session's earlier writes.
 
-use super::recording::{ClientKind, ClientLog};
+use super::recording::{ClientKind, ClientLog, SentRequest};
 use crate::api::client::TestResponse;
 use crate::history::{Operation, OperationKind, WriteOutcome};
 use crate::workload::failover_client::{FailoverClient, REQUEST_TIMEOUT, TIMED_OUT};
@@ -16,6 +16,8 @@ const TOKEN_HEADER: &str = "x-session-token";
 
 /// An API request that can be sent repeatedly.
 pub(super) struct Call {
+    /// The only namespace that the request uses.
+    pub(super) namespace: String,
     pub(super) method: Method,
     pub(super) path: String,
     pub(super) body: Option<Value>,
@@ -28,12 +30,22 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) fn new(
+        namespace: &str,
         method: Method,
         path: String,
         body: Option<Value>,
         is_success: fn(&TestResponse) -> bool,
     ) -> Self {
-        Self { method, path, body, headers: Vec::new(), timeout: REQUEST_TIMEOUT, sends_token: false, is_success }
+        Self {
+            namespace: namespace.to_owned(),
+            method,
+            path,
+            body,
+            headers: Vec::new(),
+            timeout: REQUEST_TIMEOUT,
+            sends_token: false,
+            is_success,
+        }
     }
 }
 
@@ -66,6 +78,9 @@ impl Session {
     /// Sends a request once, and counts it as a success or a failure. Returns `None` if no response
     /// arrived.
     pub(super) async fn send(&mut self, call: &Call) -> Option<TestResponse> {
+        let invoked = self.now();
+        let coordinator_url = self.client.current_url().to_owned();
+
         let token = (call.sends_token && !self.token.is_empty()).then_some(self.token.as_str());
         let sending = self.client.try_send(call.timeout, |client| {
             let mut request = client.request(call.method.clone(), &call.path);
@@ -88,6 +103,22 @@ impl Session {
             Err(error) if error.contains("refused") => self.count_failure("connection refused".to_owned()),
             Err(_) => self.count_failure("connection broken".to_owned()),
         }
+
+        let error = match &response {
+            Ok(response) if (call.is_success)(response) => None,
+            Ok(response) => Some(response.text()),
+            Err(error) => Some(error.clone()),
+        };
+        let failure = error.map(|error| format!("{} {}: {error}", call.method, call.path));
+        let ended = self.now();
+        self.log.requests.push(SentRequest {
+            coordinator_url,
+            namespace: call.namespace.clone(),
+            invoked,
+            ended,
+            failure,
+        });
+
         response.ok()
     }
 
@@ -98,8 +129,6 @@ impl Session {
     }
 
     fn count_success(&mut self, response: &TestResponse) {
-        let now = self.now();
-        self.log.success_times.push(now);
         self.successes.fetch_add(1, Ordering::Relaxed);
         let token = response.header(TOKEN_HEADER);
         if !token.is_empty() {

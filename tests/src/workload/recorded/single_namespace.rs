@@ -163,7 +163,7 @@ fn is_final(response: &TestResponse) -> bool {
 fn write_call(key: &str, content: Option<u64>, vector: &[f32], is_success: fn(&TestResponse) -> bool) -> Call {
     let method = if content.is_some() { Method::PUT } else { Method::DELETE };
     let body = content.map(|content| json!({"value": content.to_string(), "vector": vector}));
-    Call::new(method, entry_path(key), body, is_success)
+    Call::new(NAMESPACE, method, entry_path(key), body, is_success)
 }
 
 /// Runs exact searches for the vector of a stored entry, which must always be the first hit.
@@ -176,7 +176,7 @@ impl ExactSearcher {
     pub(super) async fn step(&self, session: &mut Session) {
         let body = json!({"vector": self.vector, "namespaces": [NAMESPACE], "exact": true, "k": 1, "include": []});
         let path = format!("/v1/collections/{COLLECTION}/search");
-        let call = Call::new(Method::POST, path, Some(body), |response| response.status == 200);
+        let call = Call::new(NAMESPACE, Method::POST, path, Some(body), |response| response.status == 200);
         let Some(response) = session.send(&call).await.filter(call.is_success) else { return };
         let result = response.json();
         if result["hits"][0]["key"] != self.key.as_str() {
