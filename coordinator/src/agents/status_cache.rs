@@ -168,6 +168,18 @@ impl AgentStatusCache {
         status.worker == Some(worker) && status.postgres_up && at.elapsed() <= RECENT_STATUS_WINDOW
     }
 
+    /// Returns true if an agent has applied a placement, a collection or a failover that `routing` lacks.
+    pub fn is_ahead_of(&self, routing: &RoutingTable) -> bool {
+        routing.catalog.workers.iter().any(|(id, worker)| {
+            let Some(status) = self.status(*id).filter(|_| self.is_responsive(*id)) else { return false };
+            let replication = routing.catalog.groups[&worker.group].replication.as_ref();
+            let generations = status.member.as_ref().zip(replication);
+
+            let has_newer_state = status.latest_ack().is_some_and(|ack| ack.catalog_version > routing.version);
+            has_newer_state || generations.is_some_and(|(member, state)| member.report.generation > state.generation)
+        })
+    }
+
     /// Returns the replication status of the given group members. Omits a member whose agent is not
     /// responding or has not observed its server recently.
     pub fn member_statuses<'a>(&self, members: impl IntoIterator<Item = &'a WorkerId>) -> MemberStatuses {

@@ -6,7 +6,7 @@
 use crate::agents::AgentStatusCache;
 use atoll_core::catalog::Group;
 use atoll_core::diagnostics::readiness::{Impairment, ImpairmentTracker};
-use atoll_core::routing::{RoutingTable, WorkerRoute};
+use atoll_core::routing::RoutingTable;
 use atoll_postgres::pool::WorkerPools;
 use atoll_proto::api::admin::ReadinessResponse;
 use atoll_raft::{CatalogNode, PeerHealth};
@@ -115,14 +115,22 @@ impl Readiness {
         if !has_leader {
             impairments.insert(Impairment::NoLeader, "this coordinator has no leader".to_owned());
         }
-        if !has_leader && self.is_behind_workers(routing) {
+        if self.status_cache.is_ahead_of(routing) {
             let reason = "this coordinator has missed catalog changes".to_owned();
             impairments.insert(Impairment::MissedCatalogChanges, reason);
         }
 
         for ((id, group), primary) in routing.catalog.groups.iter().zip(routing.primaries()) {
-            if let Some(reason) = self.primary_problem(group, &primary, has_leader) {
+            debug_assert_eq!(group.primary, primary.worker, "the primaries are in the order of the groups");
+
+            if self.pools.is_unusable(&primary) {
+                let reason =
+                    format!("cannot use the PostgreSQL of worker {}: run `atoll doctor` for details", primary.name);
                 impairments.insert(Impairment::UnusablePrimary(*id), reason);
+            }
+            if !self.status_cache.is_up(group.primary) {
+                let reason = self.describe_unconfirmed_primary(group, has_leader);
+                impairments.insert(Impairment::UnconfirmedPrimary(*id), reason);
             }
         }
 
@@ -130,35 +138,12 @@ impl Readiness {
         impairments.into_values().collect()
     }
 
-    /// Returns true if an agent has applied a placement, a collection or a failover that `routing` lacks.
-    fn is_behind_workers(&self, routing: &RoutingTable) -> bool {
-        routing.catalog.workers.iter().any(|(id, worker)| {
-            let Some(status) = self.status_cache.status(*id) else { return false };
-            let replication = routing.catalog.groups[&worker.group].replication.as_ref();
-
-            let has_newer_state = status.latest_ack().is_some_and(|ack| ack.catalog_version > routing.version);
-            let has_newer_generation = status
-                .member
-                .as_ref()
-                .zip(replication)
-                .is_some_and(|(member, state)| member.report.generation > state.generation);
-            has_newer_state || has_newer_generation
-        })
-    }
-
-    /// Returns the reason why this coordinator cannot use a group's primary, or `None` if it can.
-    fn primary_problem(&self, group: &Group, primary: &WorkerRoute, has_leader: bool) -> Option<String> {
-        debug_assert_eq!(group.primary, primary.worker, "the primaries are in the order of the groups");
-
-        if self.status_cache.is_up(group.primary) {
-            let reason =
-                || format!("cannot use the PostgreSQL of worker {}: run `atoll doctor` for details", primary.name);
-            return self.pools.is_unusable(primary).then(reason);
-        }
-
+    /// Describes a primary that is not up according to this coordinator's polls.
+    fn describe_unconfirmed_primary(&self, group: &Group, has_leader: bool) -> String {
         let name = &group.name;
         let peers_reach_it = self.node.peer_reachability().values().any(|peer| peer.reachable.contains(&group.primary));
-        let reason = if peers_reach_it && !self.status_cache.is_responsive(group.primary) {
+
+        if peers_reach_it && !self.status_cache.is_responsive(group.primary) {
             format!("other coordinators can reach the primary of group {name}, but this one cannot")
         } else if !group.members.iter().any(|member| self.status_cache.is_up(*member)) {
             format!("no worker of group {name} is responding")
@@ -166,9 +151,7 @@ impl Readiness {
             format!("the primary of group {name} is not responding")
         } else {
             format!("this coordinator reaches neither a leader nor the primary of group {name}")
-        };
-
-        Some(reason)
+        }
     }
 
     fn now_ms(&self) -> u64 {

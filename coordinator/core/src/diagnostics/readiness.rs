@@ -15,10 +15,12 @@ const PERSISTENCE_THRESHOLD_MS: u64 = 3_000;
 /// A fault that leaves a coordinator able to serve some requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Impairment {
-    /// The coordinator has no leader, and a worker stores a newer catalog. Any route may be wrong.
+    /// A worker has applied a newer catalog than the coordinator has. Any route may be wrong.
     MissedCatalogChanges,
-    /// The coordinator cannot use this group's primary.
+    /// The coordinator cannot use the PostgreSQL of this group's primary.
     UnusablePrimary(GroupId),
+    /// The agent of this group's primary does not report a running server. That may fail only indexed searches.
+    UnconfirmedPrimary(GroupId),
     /// The coordinator has no leader, so it would miss the next failover or move.
     NoLeader,
 }
@@ -28,6 +30,7 @@ pub enum Impairment {
 pub struct ImpairmentLevel {
     missed_catalog_changes: bool,
     unusable_primaries: u32,
+    unconfirmed_primaries: u32,
     no_leader: bool,
 }
 
@@ -65,8 +68,8 @@ impl ImpairmentTracker {
     pub fn prefers_peer(&self, peers: PeerLevels, now_ms: u64) -> bool {
         // A partition takes away the reports of the very peers that would serve better.
         let current = self.level();
-        let fails_requests = current.missed_catalog_changes || current.unusable_primaries > 0;
-        if fails_requests && current.no_leader && !peers.has_majority {
+        let lacks_primary = current.unusable_primaries + current.unconfirmed_primaries > 0;
+        if !peers.has_majority && (current.missed_catalog_changes || (lacks_primary && current.no_leader)) {
             return true;
         }
 
@@ -84,6 +87,7 @@ impl ImpairmentLevel {
             match impairment {
                 Impairment::MissedCatalogChanges => level.missed_catalog_changes = true,
                 Impairment::UnusablePrimary(_) => level.unusable_primaries += 1,
+                Impairment::UnconfirmedPrimary(_) => level.unconfirmed_primaries += 1,
                 Impairment::NoLeader => level.no_leader = true,
             }
         }
@@ -94,7 +98,7 @@ impl ImpairmentLevel {
 
 #[cfg(test)]
 mod tests {
-    use super::Impairment::{MissedCatalogChanges, NoLeader, UnusablePrimary};
+    use super::Impairment::{MissedCatalogChanges, NoLeader, UnconfirmedPrimary, UnusablePrimary};
     use super::*;
 
     const G1: Impairment = UnusablePrimary(GroupId(1));
@@ -127,10 +131,18 @@ mod tests {
     }
 
     #[test]
+    fn unusable_server_outweighs_any_number_of_unreachable_agents() {
+        let agents = [1, 2].map(|id| UnconfirmedPrimary(GroupId(id)));
+
+        assert!(prefers_peer(&[G1], 3_000, Some(&agents)));
+        assert!(!prefers_peer(&agents, 3_000, Some(&[G1])));
+    }
+
+    #[test]
     fn minority_is_ready_only_while_it_serves_everything() {
         assert!(!prefers_peer(&[NoLeader], 9_000, None));
         assert!(prefers_peer(&[NoLeader, G1], 0, None));
-        assert!(prefers_peer(&[NoLeader, MissedCatalogChanges], 0, None));
+        assert!(prefers_peer(&[MissedCatalogChanges], 0, None));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use cluster_tests::ClusterOptions;
 use cluster_tests::api::entries::entry_path;
 use cluster_tests::cluster::{moves, reshard, standbys};
 use cluster_tests::faults::injectors::coordinator_name;
+use cluster_tests::faults::injectors::network::Packets;
 use cluster_tests::support::poll;
 use serde_json::json;
 use std::time::{Duration, Instant};
@@ -22,12 +23,18 @@ fn faults_that_affect_all_coordinators_leave_one_ready() {
         fixture.network.cut("coordinator-2", "w2");
         assert_ready_set_becomes(fixture, &[1, 3]).await;
 
-        // Each coordinator lacks a primary that another one can use.
+        // Each coordinator lacks a primary that another one can use. The third still has both agents.
         fixture.network.heal();
         fixture.network.cut("coordinator-1", "w1");
         fixture.network.cut("coordinator-2", "w2");
         fixture.network.close_postgres_port("coordinator-3", "w1");
-        assert_ready_set_becomes(fixture, &[1, 2, 3]).await;
+        assert_ready_set_becomes(fixture, &[3]).await;
+
+        // Coordinators that lack only the agents still serve every write.
+        fixture.network.heal();
+        fixture.network.drop_between(&["w1", "w2"], &["coordinator-1", "coordinator-2"], Packets::AgentPort);
+        fixture.network.close_postgres_port("coordinator-3", "w1");
+        assert_ready_set_becomes(fixture, &[1, 2]).await;
     });
 }
 
