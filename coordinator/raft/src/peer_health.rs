@@ -17,7 +17,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, LazyLock, RwLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
@@ -25,6 +25,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 /// Internal endpoint that returns [`PeerHealth`] on `GET`.
 pub const HEALTH_PATH: &str = "/internal/healthz";
 
+/// The padding fills a jumbo frame. A link with a wrong MTU carries heartbeats, but no log entries.
+static PROBE_PATH: LazyLock<String> = LazyLock::new(|| format!("{HEALTH_PATH}?padding={}", "x".repeat(9_000)));
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(900);
 /// Delay before [`wait_for_any_peer`] retries a peer that did not respond.
@@ -182,7 +184,7 @@ pub(super) async fn probe_peers(
     let deadline = Instant::now() + PROBE_TIMEOUT;
     let peers = members.into_iter().filter(|(id, _)| *id != local.id);
     let probes = peers.map(|(id, internal)| async move {
-        let health: PeerHealth = client.get(&internal, HEALTH_PATH, deadline).await.ok()?;
+        let health: PeerHealth = client.get(&internal, &PROBE_PATH, deadline).await.ok()?;
         if health.id != id || health.cluster_id != local.cluster_id {
             client.forget_peer(&internal);
             return None;

@@ -205,6 +205,7 @@ impl Diagnostics {
 
         ClusterHealth {
             has_leader: cluster.leader.is_some(),
+            is_behind_workers: self.status_cache.is_ahead_of(&routing),
             catalog_status: self.node.comparison().status(),
             foreign_workers: self.node.comparison().foreign_workers(catalog),
             // At least one group is required, even before the catalog is loaded.

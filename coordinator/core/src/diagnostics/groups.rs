@@ -104,7 +104,7 @@ fn availability_finding(group: &GroupHealth, has_leader: bool) -> Option<Finding
             "this coordinator reaches neither a leader nor a primary of group {name}, so it cannot tell whether \
              the group has one"
         );
-        let action = "query another coordinator, or resolve the finding `no-leader` first".to_owned();
+        let action = "query another coordinator, or restore this coordinator's contact with a leader first".to_owned();
         return Some(group_finding(Severity::Error, FindingCode::NoPrimary, detail, action));
     }
 

@@ -54,6 +54,8 @@ const MIN_SKEW_ROWS: u64 = 50_000;
 pub struct ClusterHealth {
     /// Whether the catalog has a Raft leader.
     pub has_leader: bool,
+    /// Whether a worker has applied a catalog change that has not reached this coordinator.
+    pub is_behind_workers: bool,
     /// The result of comparing the catalog with the workers' copies.
     pub catalog_status: CatalogStatus,
     /// The workers of other clusters that are trying to register.
@@ -155,7 +157,7 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
     let is_primary_visible =
         |group: &&GroupHealth| partitioned.iter().all(|worker| worker.is_standby || worker.group != group.name);
     for group in cluster.replicated_groups.iter().filter(is_primary_visible) {
-        groups::check_group(group, cluster.has_leader, &mut findings);
+        groups::check_group(group, cluster.has_leader && !cluster.is_behind_workers, &mut findings);
     }
 
     check_data(cluster, &mut findings);

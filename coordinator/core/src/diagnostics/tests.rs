@@ -159,3 +159,11 @@ fn stuck_moves_and_pending_cleanup_are_reported() {
     assert_eq!(waiting(299), []);
     assert_eq!(waiting(300)[0].detail, "move 12 of shard 7 has made no progress for 5 min: blocked by a transaction");
 }
+
+#[test]
+fn coordinator_with_a_stalled_catalog_claims_no_lost_primary() {
+    let cluster =
+        ClusterHealth { is_behind_workers: true, replicated_groups: vec![GroupHealth::default()], ..healthy() };
+
+    assert!(diagnose(&cluster)[0].detail.contains("cannot tell"));
+}

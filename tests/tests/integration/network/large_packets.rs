@@ -8,6 +8,7 @@ use cluster_tests::cluster::{moves, reshard, standbys};
 use cluster_tests::faults::injectors::coordinator_name;
 use cluster_tests::faults::injectors::network::Packets;
 use cluster_tests::support::poll;
+use futures::future::join_all;
 use serde_json::json;
 use std::time::Instant;
 
@@ -46,5 +47,25 @@ fn leader_reports_its_links_and_relays_a_move() {
         fixture.wait_until_not_ready(leader, "cannot").await;
         let findings = findings::list(&fixture.cluster.client_for(leader)).await;
         assert!(findings.iter().any(|finding| finding["severity"] == "error"), "{findings:?}");
+    });
+}
+
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn follower_that_receives_only_heartbeats_is_reported_and_not_ready() {
+    fixture::run(ClusterOptions::new("network_follower_mtu"), async |fixture| {
+        let leader = fixture.cluster.leader().await;
+        let [follower, _] = peers_of(leader);
+        let client = fixture.cluster.client_for(leader);
+        fixture.network.drop_between(&[&coordinator_name(follower)], &[&coordinator_name(leader)], Packets::Large);
+
+        // Concurrent changes share one large message.
+        let create = async |number| {
+            client.put(&format!("/v1/collections/m{number}"), &json!({"dimensions": 2})).await.expect(201)
+        };
+        join_all((0..12).map(create)).await;
+
+        fixture.wait_until_not_ready(follower, "missed catalog changes").await;
+        findings::wait_for(&fixture.cluster.client_for(follower), "coordinator-down", &[]).await;
     });
 }
