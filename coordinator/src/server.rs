@@ -237,7 +237,8 @@ async fn serve_until(
 
     let reconciler = CollectionReconciler::start(node.clone(), status_cache.clone());
     let move_drivers = moves::start(node.clone(), Duration::from_millis(config.moves.retry_delay_ms));
-    let failover_drivers = failover::start(node.clone(), Duration::from_secs(config.failover.nonce_interval_seconds));
+    let nonce_interval = Duration::from_secs(config.failover.nonce_interval_seconds);
+    let failover_drivers = failover::start(node.clone(), status_cache.clone(), workers.clone(), nonce_interval);
     let plan_runner = PlanRunner::start(node.clone(), status_cache.clone());
     let pool_sync = tokio::spawn(sync_pools_with_catalog(node.clone(), workers.clone()));
     let catch_up_task = tokio::spawn(catch_up(node.clone(), config.requires_api_keys()));

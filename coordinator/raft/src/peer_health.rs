@@ -11,12 +11,12 @@ use atoll_core::diagnostics::reachability::AgentReachability;
 use atoll_core::diagnostics::readiness::{ImpairmentLevel, PeerLevels};
 use atoll_core::recovery::CopyPositions;
 use atoll_core::routing::RoutingTable;
-use atoll_proto::CoordinatorId;
+use atoll_proto::{CoordinatorId, WorkerId};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, RwLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -47,6 +47,8 @@ pub struct PeerHealth {
     pub reachability: AgentReachability,
     /// `None` if the coordinator should receive no requests at all. Filled in by the HTTP handler.
     pub impairment: Option<ImpairmentLevel>,
+    /// The primaries whose PostgreSQL this coordinator cannot use. Filled in by the HTTP handler.
+    pub unusable_primaries: BTreeSet<WorkerId>,
     /// True if the coordinator cannot flush its Raft log, so that its catalog no longer changes.
     pub disk_stalled: bool,
     /// The positions of the workers' catalog copies that this coordinator knows.
@@ -64,6 +66,7 @@ impl PeerHealth {
             matched: BTreeMap::new(),
             reachability: AgentReachability::default(),
             impairment: None,
+            unusable_primaries: BTreeSet::new(),
             disk_stalled: false,
             copies: CopyPositions::default(),
         }
@@ -125,6 +128,17 @@ impl CatalogNode {
             best: peers.values().filter_map(|peer| peer.impairment).min(),
             has_majority: 2 * (peers.len() + 1) > coordinators,
         }
+    }
+
+    /// Returns true unless all responding peers report that they cannot use a primary's PostgreSQL.
+    pub fn may_any_peer_use(&self, primary: WorkerId) -> bool {
+        self.shared()
+            .peers
+            .up
+            .read()
+            .expect(UNPOISONED)
+            .values()
+            .any(|peer| !peer.unusable_primaries.contains(&primary))
     }
 
     /// Returns the worker reachability reported by each peer that passed the latest health check.

@@ -62,7 +62,14 @@ impl Readiness {
         self.observe_impairments(&routing);
 
         let impairment = self.blockers(&routing).is_empty().then(|| self.tracker.lock().level());
-        PeerHealth { impairment, reachability: self.status_cache.reachability(), ..self.node.health() }
+        let unusable = routing.primaries().into_iter().filter(|primary| self.pools.is_unusable(primary));
+
+        PeerHealth {
+            impairment,
+            unusable_primaries: unusable.map(|primary| primary.worker).collect(),
+            reachability: self.status_cache.reachability(),
+            ..self.node.health()
+        }
     }
 
     /// Makes the coordinator permanently unready.

@@ -235,6 +235,11 @@ impl RoutingTable {
         self.catalog.groups.iter().map(copy).collect()
     }
 
+    /// Returns a worker's route, or `None` if the catalog has no such worker.
+    pub fn worker(&self, id: WorkerId) -> Option<WorkerRoute> {
+        self.catalog.workers.contains_key(&id).then(|| worker_route(&self.catalog, id))
+    }
+
     /// Returns the primary of every group, including groups without shards.
     pub fn primaries(&self) -> Vec<WorkerRoute> {
         self.catalog.groups.values().map(|group| worker_route(&self.catalog, group.primary)).collect()

@@ -6,6 +6,7 @@
 //! whose permits may all be held by requests that hang. A probe that does not finish has failed.
 
 use super::manager::ConnectError;
+use super::pooler::PoolerProblem;
 use crate::pool::{WorkerPool, WorkerPools};
 use atoll_common::explain_tls_error;
 use atoll_core::routing::{RoutingTable, WorkerRoute};
@@ -112,6 +113,16 @@ impl WorkerPool {
         matches!(result.await, Ok(None))
     }
 
+    /// Probes a primary now. A full server passes, because the pool's own connections may still work.
+    pub async fn probe_primary(&self) -> bool {
+        matches!(self.probe_new_connection().await, Ok(()) | Err(ConnectError::NoFreeConnection(_)))
+    }
+
+    /// Probes a standby now, and returns true if it would be usable as the primary.
+    pub async fn probe_standby(&self) -> bool {
+        matches!(self.probe_new_connection().await, Ok(()) | Err(ConnectError::Pooler(PoolerProblem::Standby)))
+    }
+
     async fn probe_new_connection(&self) -> Result<(), ConnectError> {
         timeout(PROBE_TIMEOUT, self.manager().probe_primary())
             .await
@@ -119,8 +130,7 @@ impl WorkerPool {
     }
 
     async fn record_probe(self: Arc<Self>) {
-        // A full server is reachable, and the pool's own connections may still work.
-        let is_reachable = matches!(self.probe_new_connection().await, Ok(()) | Err(ConnectError::NoFreeConnection(_)));
+        let is_reachable = self.probe_primary().await;
 
         let mut history = self.probe_history();
         history.consecutive_failures = if is_reachable { 0 } else { history.consecutive_failures.saturating_add(1) };

@@ -1,9 +1,12 @@
 //! Verifies that an unreachable group is reported, and that it harms no other group.
 
-use super::fixture::{self, TIMEOUT, assert_no_failures};
+use super::fixture::{self, TIMEOUT, assert_no_failures, peers_of};
 use cluster_tests::ClusterOptions;
 use cluster_tests::api::entries::entry_path;
 use cluster_tests::api::findings;
+use cluster_tests::cluster::standbys;
+use cluster_tests::faults::injectors::coordinator_name;
+use cluster_tests::support::poll;
 use cluster_tests::workload::traffic::TrafficGenerator;
 use http::Method;
 use serde_json::json;
@@ -67,5 +70,32 @@ fn write_with_an_idempotency_key_needs_only_its_own_group() {
             keyed(Method::PATCH).json(&json!({"value": "v"})).send().await.expect(200);
             keyed(Method::DELETE).send().await.expect(200);
         }
+    });
+}
+
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn group_switches_over_once_no_coordinator_can_use_its_primary() {
+    fixture::run(ClusterOptions::new("network_unusable_primary").replicas(3).short_deadline(), async |fixture| {
+        let leader = fixture.cluster.leader().await;
+        let [second, last] = peers_of(leader);
+        let client = fixture.cluster.client_for(last);
+        let primary = standbys::primary(&client, "g1").await;
+
+        for number in [leader, second] {
+            fixture.network.close_postgres_port(&coordinator_name(number), &primary);
+            fixture.wait_until_not_ready(number, "cannot use the PostgreSQL").await;
+        }
+        assert_eq!(standbys::primary(&client, "g1").await, primary, "one coordinator still serves the group");
+
+        let closed_at = Instant::now();
+        fixture.network.close_postgres_port(&coordinator_name(last), &primary);
+        poll::until("a write to succeed", TIMEOUT, async || {
+            let response =
+                client.put(&entry_path("c", &fixture.namespaces["g1"], "k"), &json!({"vector": [3, 4]})).await;
+            if response.status == 200 { Ok(()) } else { Err(response.text()) }
+        })
+        .await;
+        println!("writes resumed after {:.1?}", closed_at.elapsed());
     });
 }
