@@ -31,6 +31,12 @@ impl PooledConnection {
     /// Returns the session and marks the connection as busy until [`Self::finish`].
     pub fn start(&mut self) -> &WorkerSession {
         self.in_progress = true;
+        self.session()
+    }
+
+    /// Returns the session of a connection that is already busy.
+    pub(crate) fn session(&self) -> &WorkerSession {
+        debug_assert!(self.in_progress, "a statement runs only between `start` and `finish`");
         self.object.as_ref().expect("only discard and drop take the object")
     }
 

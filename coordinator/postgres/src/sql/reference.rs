@@ -5,7 +5,12 @@
 //! (the writer lock), so that all copies apply changes in the same order. The affected rows are
 //! then copied to the others. This is idempotent: a retry completes an interrupted write, and a
 //! stale copy is repaired by copying the rows whose digests differ.
+//!
+//! A partitioned writer loses the writer lock without noticing. A write to a secondary copy therefore takes
+//! that server's *copy lock*, and then confirms that it still holds the writer lock. Any later writer gets
+//! the copy lock after it, so a late statement cannot overwrite newer rows.
 
+use super::read::NOT_EXPIRED;
 use super::row;
 use crate::pool::pipeline;
 use crate::pool::pipeline::BoundStatement;
@@ -25,6 +30,12 @@ use tokio_postgres::types::Json;
 
 /// The first key of the advisory lock. The second is the collection ID.
 const LOCK_CLASS: i32 = 0x6174_6f6c;
+/// The first key of the copy lock.
+const COPY_LOCK_CLASS: i32 = LOCK_CLASS + 1;
+
+/// Makes the server close the connection of a lock holder that has been unreachable for about 2 s.
+const DETECT_PARTITION_SQL: &str =
+    "set local tcp_keepalives_idle = 1; set local tcp_keepalives_interval = 1; set local tcp_user_timeout = 2000";
 
 /// The SQL for a row's digest. Every change to a row alters its version or a timestamp. Timestamps
 /// are hashed as numbers, because their text depends on the server's settings.
@@ -38,7 +49,11 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The exclusive right to write a reference collection, held as an advisory lock in an open
 /// transaction, which also works through a pooler. The transaction holds no snapshot while it is idle.
 /// The lock is released by [`WriterLock::release`] or when the connection closes.
-pub struct WriterLock(PooledConnection);
+pub struct WriterLock {
+    connection: PooledConnection,
+    /// The second key of the advisory locks.
+    lock_id: i32,
+}
 
 impl WriterLock {
     /// Waits for the collection's lock.
@@ -60,7 +75,7 @@ impl WriterLock {
         let idle_timeout_ms = (deadline.saturating_duration_since(Instant::now()) + LOCK_GRACE_WINDOW).as_millis();
         let begin = format!(
             "begin; {}; set local lock_timeout = 0; set local idle_in_transaction_session_timeout = {idle_timeout_ms}; \
-             select pg_advisory_xact_lock({LOCK_CLASS}, {lock_id})",
+             {DETECT_PARTITION_SQL}; select pg_advisory_xact_lock({LOCK_CLASS}, {lock_id})",
             pipeline::statement_timeout_sql(deadline)
         );
 
@@ -69,7 +84,7 @@ impl WriterLock {
             session.batch_execute(&session.opening_sql(&begin)).await
         });
         match locked.await {
-            Ok(Ok(())) => Ok(Self(connection)),
+            Ok(Ok(())) => Ok(Self { connection, lock_id }),
             Ok(Err(error)) => {
                 connection.discard();
                 Err(pool.handle_error(error))
@@ -80,12 +95,38 @@ impl WriterLock {
 
     /// Returns true if the connection has closed, so that another writer may hold the lock.
     pub fn is_lost(&mut self) -> bool {
-        self.0.start().is_closed()
+        self.connection.start().is_closed()
+    }
+
+    /// Commits `statement` on a secondary copy, before any write of a later holder of this lock.
+    async fn write_copy(
+        &self,
+        pool: &WorkerPool,
+        table: &ShardTable,
+        statement: &BoundStatement<'_>,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
+        let lock_copy = BoundStatement {
+            text: "select pg_advisory_xact_lock($1, $2)",
+            params: vec![&COPY_LOCK_CLASS, &self.lock_id],
+        };
+
+        let write = pool.run_on(table.write_access(), deadline, async |session| {
+            // Build the transaction after checkout, so that its timeout excludes the time spent queued.
+            let transaction = pipeline::write_transaction(table.settings.durability, deadline);
+            transaction.begin_with(session, &lock_copy).await?;
+
+            // The writer lock lasts as long as its session.
+            self.connection.session().batch_execute("").await?;
+            transaction.commit_after(session, statement).await
+        });
+
+        write.await.map(drop)
     }
 
     /// Releases the lock.
     pub async fn release(self) {
-        let Self(mut connection) = self;
+        let mut connection = self.connection;
         let unlocked = connection.start().batch_execute("commit");
         match timeout(UNLOCK_TIMEOUT, unlocked).await {
             Ok(Ok(())) => connection.finish(),
@@ -237,6 +278,7 @@ pub async fn read_rows(
 
 /// Makes this copy match `rows` for the given `ids`. An ID without a row in `rows` is deleted.
 pub async fn sync_rows(
+    lock: &WriterLock,
     pool: &WorkerPool,
     table: &ShardTable,
     ids: &[EntryId],
@@ -281,13 +323,33 @@ pub async fn sync_rows(
         params.push(&embeddings);
     }
 
-    let statements = [BoundStatement { text: &text, params }];
-    let result = pool.run_on(table.write_access(), deadline, async |session| {
-        // Build the transaction after checkout, so that its timeout excludes the time spent queued.
+    lock.write_copy(pool, table, &BoundStatement { text: &text, params }, deadline).await
+}
+
+/// Deletes a namespace's entries from this copy. The agent deletes the expired ones.
+pub async fn delete_namespace(
+    lock: &WriterLock,
+    pool: &WorkerPool,
+    table: &ShardTable,
+    namespace: &Namespace,
+    deadline: Instant,
+) -> Result<(), ShardError> {
+    let text = format!("delete from {} where namespace = $1 and {NOT_EXPIRED}", table.quoted());
+    let namespace = namespace.as_str();
+
+    lock.write_copy(pool, table, &BoundStatement { text: &text, params: vec![&namespace] }, deadline).await
+}
+
+/// Commits a write that changes no row, and so needs no lock.
+pub async fn write_nothing(pool: &WorkerPool, table: &ShardTable, deadline: Instant) -> Result<(), ShardError> {
+    let text = format!("delete from {} where false", table.quoted());
+    let statements = [BoundStatement { text: &text, params: Vec::new() }];
+
+    let write = pool.run_on(table.write_access(), deadline, async |session| {
         let transaction = pipeline::write_transaction(table.settings.durability, deadline);
         pipeline::run_transaction(session, &transaction, &statements).await
     });
-    result.await.map(|_| ())
+    write.await.map(drop)
 }
 
 fn sync_statement(table: &ShardTable) -> String {

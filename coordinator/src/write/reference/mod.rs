@@ -34,7 +34,7 @@ use atoll_core::filter::Expr;
 use atoll_fairness::{chunk_ranges, memory};
 use atoll_postgres::pool::{ShardError, WorkerPools};
 use atoll_postgres::sql::reference::WriterLock;
-use atoll_postgres::sql::{delete, read, reference};
+use atoll_postgres::sql::{read, reference};
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::api::problem::ShardFailure;
 use atoll_proto::{CollectionId, Distribution, GroupId, Namespace};
@@ -295,7 +295,8 @@ impl ReferenceWriteGuard<'_> {
                 result => result.map(Ok),
             }
         };
-        let secondaries = self.run_on_secondaries(deadline, list_secondary).await;
+        let responses = self.run_on_secondaries(deadline, list_secondary).await;
+        let secondaries = self.record_responses(responses);
         let secondaries = secondaries.into_iter().collect::<Result<Vec<_>, _>>()?;
 
         let any_copy: BTreeSet<EntryId> =
@@ -325,10 +326,12 @@ impl ReferenceWriteGuard<'_> {
     ) -> Result<(), RequestError> {
         let deadline = deadline.max(Instant::now() + MIN_PROPAGATION_TIMEOUT);
         if !self.secondaries.is_empty() && self.verify_lock() {
+            let lock = &self.writer_lock;
             let delete_namespace = |secondary: ShardTarget, until: Instant| async move {
-                delete::by_filter(&secondary.pool, &secondary.table, namespace, None, None, None, until).await
+                reference::delete_namespace(lock, &secondary.pool, &secondary.table, namespace, until).await
             };
-            self.run_on_secondaries(deadline, delete_namespace).await;
+            let responses = self.run_on_secondaries(deadline, delete_namespace).await;
+            self.record_responses(responses);
         }
 
         self.finish(deadline).await
@@ -397,10 +400,12 @@ impl ReferenceWriteGuard<'_> {
         match span.finish(result) {
             Ok(rows) => {
                 let rows = &rows;
+                let lock = &self.writer_lock;
                 let sync = |secondary: ShardTarget, until: Instant| async move {
-                    reference::sync_rows(&secondary.pool, &secondary.table, ids, rows, until).await
+                    reference::sync_rows(lock, &secondary.pool, &secondary.table, ids, rows, until).await
                 };
-                self.run_on_secondaries(deadline, sync).await;
+                let responses = self.run_on_secondaries(deadline, sync).await;
+                self.record_responses(responses);
             }
             // The authoritative copy has committed, so no later error may claim that nothing was
             // written.
@@ -408,13 +413,13 @@ impl ReferenceWriteGuard<'_> {
         }
     }
 
-    /// Runs `operation` on all secondary copies concurrently, and returns the successful results. A
-    /// copy that fails or is skipped is recorded as having missed the write.
+    /// Runs `operation` on all secondary copies concurrently. The caller passes the results to
+    /// [`Self::record_responses`].
     async fn run_on_secondaries<T, F: Future<Output = Result<T, ShardError>>>(
-        &mut self,
+        &self,
         deadline: Instant,
         operation: impl Fn(ShardTarget, Instant) -> F,
-    ) -> Vec<T> {
+    ) -> Vec<Result<T, ShardError>> {
         let now = Instant::now();
         let failures = &self.writer.copy_failures;
         let catalog = self.writer.routing_watch.borrow().catalog.clone();
@@ -440,8 +445,11 @@ impl ReferenceWriteGuard<'_> {
             }
         });
 
-        let responses = join_all(requests).await;
+        join_all(requests).await
+    }
 
+    /// Returns the successful results. A copy that failed or was skipped has missed the write.
+    fn record_responses<T>(&mut self, responses: Vec<Result<T, ShardError>>) -> Vec<T> {
         let mut values = Vec::with_capacity(responses.len());
         for (secondary, response) in std::mem::take(&mut self.secondaries).into_iter().zip(responses) {
             match response {

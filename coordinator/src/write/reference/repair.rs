@@ -152,7 +152,7 @@ impl ReferenceWriter {
 
         // An empty write waits for synchronous standbys like any other. It ensures that the rows
         // just compared are replicated, and that the copy accepts writes before the lock is taken.
-        reference::sync_rows(&pair.copy.pool, &pair.copy.table, &[], &[], deadline).await?;
+        reference::write_nothing(&pair.copy.pool, &pair.copy.table, deadline).await?;
 
         // Copy in small chunks, because writers are blocked meanwhile and rows may be large.
         for ids in ids.chunks(ROWS_PER_LOCK) {
@@ -173,7 +173,7 @@ impl ReferenceWriteGuard<'_> {
         let copy = self.secondaries.iter().find(|copy| copy.route.group == group).ok_or("the copy no longer exists")?;
 
         let rows = reference::read_rows(&self.authoritative.pool, &self.authoritative.table, ids, deadline).await?;
-        reference::sync_rows(&copy.pool, &copy.table, ids, &rows, deadline).await?;
+        reference::sync_rows(&self.writer_lock, &copy.pool, &copy.table, ids, &rows, deadline).await?;
         Ok(())
     }
 }

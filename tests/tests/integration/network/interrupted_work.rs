@@ -10,6 +10,7 @@ use cluster_tests::faults::injectors::Failpoint;
 use cluster_tests::faults::injectors::network::Packets;
 use cluster_tests::support::poll;
 use futures::future::join_all;
+use http::Method;
 use serde_json::json;
 use std::time::{Duration, Instant};
 
@@ -100,6 +101,53 @@ fn group_accepts_writes_again_after_losing_its_quorum() {
         standbys::wait_until_healthy_with(&client, 2).await;
         client.put(&path, &json!({"vector": [3, 4]})).await.expect(200);
         println!("writes resumed after {:.1?}", healed_at.elapsed());
+    });
+}
+
+/// The first writer waits for the secondary copy when it loses the lock, and reaches that copy again later.
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn partitioned_reference_writer_neither_blocks_nor_overwrites_the_next() {
+    fixture::run(ClusterOptions::new("network_reference_lock"), async |fixture| {
+        let leader = fixture.cluster.leader().await;
+        let [follower, _] = fixture::peers_of(leader);
+
+        // The oldest group has the first shard and the authoritative copy.
+        let shards = reshard::placements(&fixture.cluster.client()).await;
+        let mut workers = fixture.cluster.layout().workers;
+        workers.sort_by_key(|worker| shards[&0].group != worker.group);
+
+        let write = async |coordinator, value: &str, timeout_ms: &str| {
+            let client = fixture.cluster.client_for(coordinator);
+            let request = client.request(Method::PUT, &entry_path("r", "n", "k")).header("x-timeout-ms", timeout_ms);
+            request.json(&json!({"value": value})).send().await
+        };
+        let wait_for_value = async |worker: usize, value: &str| {
+            poll::until("the copy's value", TIMEOUT, async || {
+                let rows = sql::rows(&workers[worker].dsn, "select value from atoll_reference.r").await;
+                if rows == [value] { Ok(()) } else { Err(format!("{rows:?}")) }
+            })
+            .await;
+        };
+
+        let client = fixture.cluster.client_for(follower);
+        client.put("/v1/collections/r", &json!({"distribution": "reference"})).await.expect(201);
+        write(follower, "initial", "10000").await.expect(201);
+
+        let name = COORDINATORS[usize::from(follower) - 1];
+        fixture.network.cut(name, &workers[1].name);
+        let next_writer = async {
+            wait_for_value(0, "old").await;
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            fixture.network.cut(name, &workers[0].name);
+
+            write(leader, "new", "5000").await.expect(200);
+            fixture.network.heal();
+        };
+        tokio::join!(Box::pin(write(follower, "old", "30000")), Box::pin(next_writer));
+
+        wait_for_value(0, "new").await;
+        wait_for_value(1, "new").await;
     });
 }
 
