@@ -119,6 +119,7 @@ async fn copy_that_misses_a_write_without_a_leader_is_repaired() {
     }
     cluster.start_member(&secondaries[0].name);
     wait_until_copies_match(&secondaries[0], &authoritative).await;
+    cluster.wait_until_ready(1).await;
     assert_copies(&cluster, 2, "an outage of the catalog").await;
 
     let outage_logs = [
@@ -135,11 +136,13 @@ async fn copy_that_misses_a_write_without_a_leader_is_repaired() {
 /// Asserts that all copies are identical and have `rows` rows. Waits for any copy that was briefly
 /// slow to catch up. `after` names the preceding operation in failure messages.
 async fn assert_copies(cluster: &Cluster, rows: usize, after: &str) {
-    let workers = cluster.layout().workers;
-    let first = sql::rows(&workers[0].dsn, ROWS_SQL).await;
-    assert_eq!(first.len(), rows, "after {after}: row count on {}", workers[0].name);
-    for other in &workers[1..] {
-        wait_until_copies_match(other, &workers[0]).await;
+    let (authoritative, secondaries) = authoritative_and_secondaries(cluster, &cluster.client()).await;
+
+    let stored = sql::rows(&authoritative.dsn, ROWS_SQL).await;
+    assert_eq!(stored.len(), rows, "after {after}: row count on {}", authoritative.name);
+
+    for secondary in &secondaries {
+        wait_until_copies_match(secondary, &authoritative).await;
     }
 }
 
