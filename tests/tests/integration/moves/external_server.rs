@@ -141,13 +141,7 @@ async fn source_keeps_its_rows_until_a_standby_of_the_target_has_them() {
 async fn move_finishes_once_the_record_of_a_removed_standby_is_deleted() {
     let mut cluster = Cluster::start(ClusterOptions::new("move_removed_standby").workers(1).shards(1)).await;
     let client = cluster.client();
-    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
-    client.put(&entry_path("c", "n", "k"), &json!({"vector": [1, 2]})).await.expect(201);
-
-    let primary = ExternalPostgres::create_with_limited_user(&cluster, "primary", cluster.first_port() + 201).await;
-    let config = primary.write_agent_config(&cluster, "atoll", &[primary.port()]);
-    let agent_pid = cluster.start_with_config("w2", &config);
-    wait_for_external_worker(&client).await;
+    let (primary, agent_pid) = prepare_move_to_external_primary(&mut cluster).await;
 
     let standby = primary.create_standby(&cluster, "standby", cluster.first_port() + 202);
     primary.wait_for("select count(*)::text from atoll.known_standbys", "1").await;
@@ -172,13 +166,7 @@ async fn move_finishes_once_the_record_of_a_removed_standby_is_deleted() {
 async fn source_keeps_its_rows_while_one_of_two_standbys_lacks_them() {
     let mut cluster = Cluster::start(ClusterOptions::new("move_two_standbys").workers(1).shards(1)).await;
     let client = cluster.client();
-    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
-    client.put(&entry_path("c", "n", "k"), &json!({"vector": [1, 2]})).await.expect(201);
-
-    let primary = ExternalPostgres::create_with_limited_user(&cluster, "primary", cluster.first_port() + 201).await;
-    let config = primary.write_agent_config(&cluster, "atoll", &[primary.port()]);
-    let agent_pid = cluster.start_with_config("w2", &config);
-    wait_for_external_worker(&client).await;
+    let (primary, agent_pid) = prepare_move_to_external_primary(&mut cluster).await;
 
     let current = primary.create_standby(&cluster, "current", cluster.first_port() + 202);
     let lagging = primary.create_standby(&cluster, "lagging", cluster.first_port() + 203);
@@ -206,6 +194,20 @@ async fn source_keeps_its_rows_while_one_of_two_standbys_lacks_them() {
         server.kill().await;
     }
     cluster.finish(&["the agent is not responding"]).await;
+}
+
+/// Writes the entry `k`, and adds an external worker without standbys. Returns its server and its agent's PID.
+async fn prepare_move_to_external_primary(cluster: &mut Cluster) -> (ExternalPostgres, u32) {
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    client.put(&entry_path("c", "n", "k"), &json!({"vector": [1, 2]})).await.expect(201);
+
+    let primary = ExternalPostgres::create_with_limited_user(cluster, "primary", cluster.first_port() + 201).await;
+    let config = primary.write_agent_config(cluster, "atoll", &[primary.port()]);
+    let agent_pid = cluster.start_with_config("w2", &config);
+    wait_for_external_worker(&client).await;
+
+    (primary, agent_pid)
 }
 
 async fn wait_for_reason(client: &TestClient, id: u64, reason: &str) {
