@@ -78,9 +78,16 @@ impl ExternalPostgres {
 
     /// Creates and starts a streaming standby of this server.
     pub fn create_standby(&self, cluster: &Cluster, name: &str, port: u16) -> Self {
+        self.create_standby_with(cluster, name, port, &[])
+    }
+
+    /// Like [`Self::create_standby`], with `options` that extend or override those of `pg_basebackup`.
+    pub fn create_standby_with(&self, cluster: &Cluster, name: &str, port: u16, options: &[&str]) -> Self {
         let standby = Self::prepare_directory(cluster, name, port);
         let source = format!("{} application_name={name}", self.dsn("postgres"));
-        let arguments = ["--checkpoint=fast", "--write-recovery-conf", "--dbname", &source, "-D"].map(OsStr::new);
+        let defaults = ["--checkpoint=fast", "--write-recovery-conf", "--dbname", &source];
+        let arguments: Vec<_> = defaults.iter().chain(options).chain(&["-D"]).map(OsStr::new).collect();
+
         standby.run("pg_basebackup", &arguments);
         standby.start();
         standby

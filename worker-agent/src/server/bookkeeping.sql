@@ -25,9 +25,11 @@ create table if not exists atoll.known_standbys (
     -- A failover exchanges the roles, and so the standbys' names.
     timeline text,
     application_name text,
-    -- The most addresses that were connected under this name at once.
+    -- The replication slot, or else the client's address. It is 'hidden' without pg_read_all_stats.
+    origin text,
+    -- The most connections that had this name and origin at once.
     standby_count bigint not null,
-    primary key (timeline, application_name)
+    primary key (timeline, application_name, origin)
 );
 comment on table atoll.known_standbys is 'moves wait for these standbys; delete all rows after removing one';
 -- Only the agent's role can read this table, which has the digests of API keys.

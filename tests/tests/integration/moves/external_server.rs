@@ -196,6 +196,47 @@ async fn source_keeps_its_rows_while_one_of_two_standbys_lacks_them() {
     cluster.finish(&["the agent is not responding"]).await;
 }
 
+/// All 3 standbys have the default `application_name` and one address, and at most 2 were connected at once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn source_keeps_its_rows_for_a_standby_that_shares_its_name() {
+    let mut cluster = Cluster::start(ClusterOptions::new("move_same_name").workers(1).shards(1)).await;
+    let client = cluster.client();
+    let (primary, agent_pid) = prepare_move_to_external_primary(&mut cluster).await;
+
+    // The last base backup's checkpoint would remove the WAL that the stopped standby needs.
+    for statement in ["alter system set wal_keep_size = '256MB'", "select pg_reload_conf()::text"] {
+        sql::rows(&primary.dsn("atoll"), statement).await;
+    }
+
+    let source = format!("--dbname={}", primary.dsn("postgres"));
+    let count_sql = "select coalesce(sum(standby_count), 0)::text from atoll.known_standbys
+                      where application_name = 'walreceiver'";
+    let current = primary.create_standby_with(&cluster, "current", cluster.first_port() + 202, &[&source]);
+    let stopped = primary.create_standby_with(&cluster, "stopped", cluster.first_port() + 203, &[&source]);
+    primary.wait_for(count_sql, "2").await;
+    stopped.kill().await;
+
+    let with_slot = [source.as_str(), "--create-slot", "--slot=later"];
+    let later = primary.create_standby_with(&cluster, "later", cluster.first_port() + 204, &with_slot);
+    primary.wait_for(count_sql, "3").await;
+
+    let id = moves::start(&client, 0, "g2").await;
+    wait_for_reason(&client, id, "atoll.known_standbys").await;
+    let retired_keys = format!("select key from retired_{id}_s0000_g1.c");
+    assert_eq!(sql::rows(&cluster.layout().workers[0].dsn, &retired_keys).await, ["k"]);
+
+    stopped.start();
+    reshard::wait_until_done(&client, id).await;
+    moves::wait_for_cleanup(&cluster, &client).await;
+
+    signal(agent_pid, Signal::TERM);
+    cluster.wait_for_clean_exit("w2").await;
+    for server in [primary, current, stopped, later] {
+        server.kill().await;
+    }
+    cluster.finish(&["the agent is not responding"]).await;
+}
+
 /// Writes the entry `k`, and adds an external worker without standbys. Returns its server and its agent's PID.
 async fn prepare_move_to_external_primary(cluster: &mut Cluster) -> (ExternalPostgres, u32) {
     let client = cluster.client();

@@ -80,8 +80,6 @@ pub async fn record_connected(session: &PgSession) -> Result<(), PgError> {
 
 /// Returns the most standbys that [`record_connected`] has found for any one primary.
 pub async fn count_recorded(session: &PgSession) -> Result<i64, PgError> {
-    let sql = "select sum(standby_count)::int8 from atoll.known_standbys group by timeline order by 1 desc limit 1";
-
-    let row = session.query_opt("count the known standbys", sql, &[]).await?;
+    let row = session.query_opt("count the known standbys", include_str!("count_standbys.sql"), &[]).await?;
     Ok(row.map_or(0, |row| row.get(0)))
 }
