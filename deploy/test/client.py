@@ -15,8 +15,8 @@ DIMENSIONS = 8
 # Approximate number of IDs that each client writes to, across all its namespaces.
 MAX_IDS = 120
 MAX_BATCH_SIZE = 8
-# Longer than the coordinator's default deadline of 2 s, so that only a fault causes a timeout.
-REQUEST_TIMEOUT_SECONDS = 5
+# Longer than the coordinator's default deadline of 5 s, so that only a fault causes a timeout.
+REQUEST_TIMEOUT_SECONDS = 8
 THINK_TIME_SECONDS = 0.01
 # Fraction of writes that carry an idempotency key, for the clients that use keys.
 IDEMPOTENCY_KEY_FRACTION = 0.3

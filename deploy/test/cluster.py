@@ -13,7 +13,7 @@ from checks import check, wait_until
 ROOT = Path(__file__).resolve().parents[2]
 ALL_PROFILES = ["--profile", "more-workers", "--profile", "sample", "--profile", "monitoring"]
 STARTUP_TIMEOUT_SECONDS = 240
-# Much longer than the coordinator's default deadline of 2 s.
+# Much longer than the coordinator's default deadline of 5 s.
 REQUEST_TIMEOUT_SECONDS = 15
 COMMAND_TIMEOUT_SECONDS = 120
 

@@ -83,8 +83,9 @@ pub const MAX_PAGE_VALUE_BYTES: usize = 16 * 1024 * 1024;
 pub const MAX_DELETE_ENTRIES: u32 = 100_000;
 /// Maximum number of entries that the filter of an update may match.
 pub const MAX_UPDATE_ENTRIES: u32 = 100_000;
-/// Deadline of a request that does not specify one.
-pub const DEFAULT_DEADLINE_MS: u64 = 2_000;
+/// Deadline of a request that does not specify one. It outlasts an election or a failover, for
+/// which a request may have to wait.
+pub const DEFAULT_DEADLINE_MS: u64 = 5_000;
 /// Longest deadline that a client may request.
 pub const MAX_DEADLINE_MS: u64 = 60_000;
 /// Default timeout for a client that stops sending or receiving.

@@ -93,9 +93,14 @@ impl ClusterOptions {
         self.env("ATOLL__CACHE__MAX_BYTES", "0")
     }
 
-    /// Uses the coordinator's default deadline of 2 s instead of [`REQUEST_DEADLINE`]. This is for
-    /// tests whose requests are meant to reach their deadline.
-    pub fn short_deadline(mut self) -> Self {
+    /// Uses a deadline of 2 s instead of [`REQUEST_DEADLINE`]. This is for tests whose requests are
+    /// meant to reach their deadline, or must not wait for an election.
+    pub fn short_deadline(self) -> Self {
+        self.default_deadline().env(DEADLINE_VARIABLE, "2000")
+    }
+
+    /// Uses the coordinator's default deadline instead of [`REQUEST_DEADLINE`].
+    pub fn default_deadline(mut self) -> Self {
         self.environment.retain(|(name, _)| *name != DEADLINE_VARIABLE);
         self
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// The default timeout of one request. It exceeds the API's default deadline.
+/// The default timeout of one request. It exceeds the 2 s of `ClusterOptions::short_deadline`.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// The error of a request that timed out.
 pub(super) const TIMED_OUT: &str = "request timed out";

@@ -106,12 +106,22 @@ impl FailoverTiming {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::limits::DEFAULT_DEADLINE_MS;
 
     /// Returns the longest time from a leader's last heartbeat to the start of an election. An
     /// openraft follower waits for the leader's Raft lease (the maximum election timeout), and then
     /// for its own timeout. It checks both every 1.5 heartbeats.
     fn slowest_election_ms(timing: FailoverTiming) -> u64 {
         2 * timing.election_timeout_ms().end + timing.heartbeat_ms() * 3 / 2
+    }
+
+    #[test]
+    fn default_deadline_outlasts_an_election_and_a_failover() {
+        let timing = FailoverTiming::DEFAULT;
+
+        // A cutover that loses its leader holds requests until the next leader has finished it.
+        assert!(2 * slowest_election_ms(timing) < DEFAULT_DEADLINE_MS);
+        assert!(timing.unresponsive_threshold_ms() < DEFAULT_DEADLINE_MS);
     }
 
     #[test]

@@ -27,9 +27,6 @@ pub struct Options {
     /// The initial number of shards. Hundreds need a release build
     #[arg(long, default_value_t = 8)]
     shards: u16,
-    /// The requests' deadline. It must cover an election, for which an interrupted cutover holds requests
-    #[arg(long, default_value_t = 5_000)]
-    deadline_ms: u64,
     /// List the cases without running them
     #[arg(long)]
     list: bool,
@@ -42,11 +39,7 @@ pub async fn run(options: &Options) -> ExitCode {
     while cases.is_empty() || total < Duration::from_secs(60 * options.minutes) {
         let seed = options.seed + cases.len() as u32;
         total += Schedule::generate(seed).duration();
-        cases.push(PartitionCase {
-            seed,
-            shards: options.shards,
-            deadline: Duration::from_millis(options.deadline_ms),
-        });
+        cases.push(PartitionCase { seed, shards: options.shards });
     }
 
     if options.list {

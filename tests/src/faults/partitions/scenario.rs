@@ -15,6 +15,7 @@ use crate::faults::{failover, moves};
 use crate::history::{self, CheckOptions, Operation, OperationCounts, OperationKind, ReadGuarantee, Violation};
 use crate::workload::recorded::mixed::{self, ClientTiming};
 use crate::workload::recorded::{Workload, pinned};
+use atoll_proto::types::limits::DEFAULT_DEADLINE_MS;
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +47,6 @@ const CHECK_OPTIONS: CheckOptions = CheckOptions {
 pub(super) struct PartitionCase {
     pub(super) seed: u32,
     pub(super) shards: u16,
-    pub(super) deadline: Duration,
 }
 
 pub(super) struct PartitionScenario {
@@ -68,8 +68,7 @@ impl Scenario for PartitionScenario {
 
     async fn start(case: PartitionCase) -> Self {
         let options = ClusterOptions::new("partition_faults").workers(6).replicas(3).shards(case.shards);
-        let options = options.short_deadline().env("ATOLL__LIMITS__DEADLINE_MS", case.deadline.as_millis().to_string());
-        let mut harness = Harness::start(options).await;
+        let mut harness = Harness::start(options.default_deadline()).await;
         let network = Network::attach(&mut harness.cluster).await;
 
         let client = harness.cluster.client();
@@ -167,7 +166,7 @@ impl Scenario for PartitionScenario {
 
 impl PartitionScenario {
     fn start_workload(&self, case: PartitionCase) -> Workload {
-        let request_timeout = case.deadline + Duration::from_secs(1);
+        let request_timeout = Duration::from_millis(DEFAULT_DEADLINE_MS) + Duration::from_secs(1);
 
         let mut roles = mixed::roles(case.seed, ClientTiming { think_time: THINK_TIME, request_timeout });
         roles.extend(pinned::roles(case.seed, COORDINATORS, request_timeout));

@@ -49,6 +49,32 @@ fn coordinator_that_vanishes_during_a_patch_fails_no_other_writer() {
 
 #[test]
 #[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn cutover_that_loses_its_leader_fails_no_request_at_the_default_deadline() {
+    fixture::run(ClusterOptions::new("network_cutover_election").default_deadline(), async |fixture| {
+        for (cut_point, target) in [("after-fence", "g2"), ("after-retire_schema", "g1"), ("after-take_over", "g2")] {
+            let leader = fixture.cluster.leader().await;
+            let client = fixture.cluster.client_for(fixture::peers_of(leader)[0]);
+            let (shard, _) = moves::shard_of(&client, "c", &fixture.namespaces["g1"]).await;
+            let clients = fixture.start_clients(fixture::peers_of(leader));
+
+            let failpoint = Failpoint::arm(&fixture.cluster, cut_point);
+            let id = moves::start(&client, shard, target).await;
+            assert_eq!(failpoint.wait_until_reached(TIMEOUT).await, Ok(()));
+            fixture.network.partition(&[COORDINATORS[usize::from(leader) - 1]]);
+            failpoint.release();
+
+            reshard::wait_until_done(&client, id).await;
+            moves::wait_for_cleanup(&fixture.cluster, &client).await;
+            fixture::assert_no_failures(clients).await;
+
+            fixture.network.heal();
+            fixture.cluster.wait_until_ready(leader).await;
+        }
+    });
+}
+
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
 fn doctor_names_a_shard_whose_cutover_no_coordinator_can_undo() {
     fixture::run(ClusterOptions::new("network_unusable_shard"), async |fixture| {
         let client = fixture.cluster.client();
