@@ -23,26 +23,27 @@ use atoll_fairness::MemorySize;
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::types::metadata::StoredMetadata;
 use atoll_proto::{EntryKey, Namespace};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_postgres::Row;
 use tokio_postgres::types::Json;
+use tokio_util::task::AbortOnDropHandle;
 
 /// The first key of the advisory lock. The second is the collection ID.
 const LOCK_CLASS: i32 = 0x6174_6f6c;
 /// The first key of the copy lock.
 const COPY_LOCK_CLASS: i32 = LOCK_CLASS + 1;
 
-/// Makes the server close the connection of a lock holder that has been unreachable for about 2 s.
-const DETECT_PARTITION_SQL: &str =
-    "set local tcp_keepalives_idle = 1; set local tcp_keepalives_interval = 1; set local tcp_user_timeout = 2000";
-
 /// The SQL for a row's digest. Every change to a row alters its version or a timestamp. Timestamps
 /// are hashed as numbers, because their text depends on the server's settings.
 const ROW_DIGEST: &str = "hashtextextended(row(namespace, key, version, extract(epoch from created_at), \
     extract(epoch from updated_at), extract(epoch from expires_at))::text, 0)";
 
-/// The time that a writer may hold the lock beyond its deadline.
+/// The server revokes the lock from a holder that has sent no heartbeat for this long.
+const LOCK_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// The time that a writer may renew the lock beyond its deadline.
 const LOCK_GRACE_WINDOW: Duration = Duration::from_secs(10);
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -50,7 +51,8 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// transaction, which also works through a pooler. The transaction holds no snapshot while it is idle.
 /// The lock is released by [`WriterLock::release`] or when the connection closes.
 pub struct WriterLock {
-    connection: PooledConnection,
+    connection: Arc<PooledConnection>,
+    heartbeats: AbortOnDropHandle<()>,
     /// The second key of the advisory locks.
     lock_id: i32,
 }
@@ -58,8 +60,8 @@ pub struct WriterLock {
 impl WriterLock {
     /// Waits for the collection's lock.
     ///
-    /// An idle timeout revokes the lock from a holder that overruns its deadline. TCP
-    /// keepalives would not, because a frozen coordinator's kernel keeps the connection alive.
+    /// An idle timeout revokes the lock from a holder that is partitioned, frozen or far past its deadline.
+    /// TCP keepalives would not, because a pooler or a frozen coordinator's kernel responds to them.
     ///
     /// # Errors
     ///
@@ -72,10 +74,10 @@ impl WriterLock {
         let mut connection = pool.connection(deadline).await?;
 
         let lock_id = collection as i32;
-        let idle_timeout_ms = (deadline.saturating_duration_since(Instant::now()) + LOCK_GRACE_WINDOW).as_millis();
+        let idle_timeout_ms = LOCK_IDLE_TIMEOUT.as_millis();
         let begin = format!(
             "begin; {}; set local lock_timeout = 0; set local idle_in_transaction_session_timeout = {idle_timeout_ms}; \
-             {DETECT_PARTITION_SQL}; select pg_advisory_xact_lock({LOCK_CLASS}, {lock_id})",
+             select pg_advisory_xact_lock({LOCK_CLASS}, {lock_id})",
             pipeline::statement_timeout_sql(deadline)
         );
 
@@ -84,7 +86,11 @@ impl WriterLock {
             session.batch_execute(&session.opening_sql(&begin)).await
         });
         match locked.await {
-            Ok(Ok(())) => Ok(Self { connection, lock_id }),
+            Ok(Ok(())) => {
+                let connection = Arc::new(connection);
+                let heartbeats = tokio::spawn(send_heartbeats(connection.clone(), deadline + LOCK_GRACE_WINDOW));
+                Ok(Self { connection, heartbeats: AbortOnDropHandle::new(heartbeats), lock_id })
+            }
             Ok(Err(error)) => {
                 connection.discard();
                 Err(pool.handle_error(error))
@@ -94,8 +100,8 @@ impl WriterLock {
     }
 
     /// Returns true if the connection has closed, so that another writer may hold the lock.
-    pub fn is_lost(&mut self) -> bool {
-        self.connection.start().is_closed()
+    pub fn is_lost(&self) -> bool {
+        self.connection.session().is_closed()
     }
 
     /// Commits `statement` on a secondary copy, before any write of a later holder of this lock.
@@ -126,12 +132,26 @@ impl WriterLock {
 
     /// Releases the lock.
     pub async fn release(self) {
-        let mut connection = self.connection;
+        self.heartbeats.abort();
+        drop(self.heartbeats.await);
+
+        let mut connection = Arc::into_inner(self.connection).expect("the heartbeat task has ended");
         let unlocked = connection.start().batch_execute("commit");
         match timeout(UNLOCK_TIMEOUT, unlocked).await {
             Ok(Ok(())) => connection.finish(),
             // Closing the connection also releases the lock.
             Ok(Err(_)) | Err(_) => connection.discard(),
+        }
+    }
+}
+
+/// Restarts the session's idle timeout periodically, up to the time `until` or a connection failure.
+async fn send_heartbeats(connection: Arc<PooledConnection>, until: Instant) {
+    while Instant::now() < until {
+        sleep(HEARTBEAT_INTERVAL).await;
+
+        if connection.session().batch_execute("").await.is_err() {
+            return;
         }
     }
 }

@@ -75,6 +75,8 @@ async fn write_succeeds_if_its_deadline_passes_during_propagation() {
         .await;
 
         signal(coordinator, Signal::STOP);
+        // The request has started, so this takes the coordinator past its deadline.
+        tokio::time::sleep(Duration::from_secs(8)).await;
         wait_for_lock_count(&cluster, 0).await;
         signal(coordinator, Signal::CONT);
     };
@@ -84,6 +86,47 @@ async fn write_succeeds_if_its_deadline_passes_during_propagation() {
     drop(holders);
     assert_copies(&cluster, 1, "a late propagation").await;
     cluster.finish(&["the coordinator is unreachable", "the agent is not responding"]).await;
+}
+
+/// PgBouncer keeps its connection to the server, which therefore cannot distinguish a freeze from a partition.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PgBouncer"]
+async fn pooled_writer_keeps_the_lock_only_while_it_is_responsive() {
+    let options = ClusterOptions::new("reference_pooled_lock").coordinators(3).workers(2).shards(2).pooled();
+    let cluster = Cluster::start(options).await;
+    let leader = cluster.leader().await;
+    let follower = leader % 3 + 1;
+
+    let client = cluster.client_for(follower);
+    client.put("/v1/collections/countries", &json!({"dimensions": 2, "distribution": "reference"})).await.expect(201);
+    let (authoritative, _) = authoritative_and_secondaries(&cluster, &client).await;
+    let holders = block_writes(&cluster.layout().workers).await;
+
+    let write = async |coordinator, key: &str, timeout_ms: &str| {
+        let client = cluster.client_for(coordinator);
+        let request = client.request(Method::PUT, &entry_path("countries", "n", key));
+        request.header("x-timeout-ms", timeout_ms).json(&json!({"vector": [1, 2]})).send().await.expect(201);
+    };
+    let next_writer = async {
+        let old_sessions = "select pid from pg_stat_activity where xact_start < now() - interval '5 s'";
+        let old_locks = format!("{WRITER_LOCKS_SQL} and pid in ({old_sessions})");
+        poll::until("the lock to outlast its idle timeout", CATCH_UP_TIMEOUT, async || {
+            let locks = sql::rows(&authoritative.dsn, &old_locks).await;
+            if locks.is_empty() { Err("no such lock".to_owned()) } else { Ok(()) }
+        })
+        .await;
+
+        let pid = cluster.layout().coordinators[usize::from(follower) - 1].pid;
+        signal(pid, Signal::STOP);
+        drop(holders);
+
+        write(leader, "next", "20000").await;
+        signal(pid, Signal::CONT);
+    };
+    tokio::join!(Box::pin(write(follower, "frozen", "60000")), Box::pin(next_writer));
+
+    assert_copies(&cluster, 2, "a revoked lock").await;
+    cluster.finish(&["the coordinator is unreachable", "the agent is not responding", r#""target":"openraft::"#]).await;
 }
 
 /// The catalog has no majority when a copy misses a write, and the client does not retry.
@@ -218,6 +261,8 @@ async fn frozen_coordinator_loses_the_writer_lock(cluster: &Cluster, client: &Te
         wait_for_lock_count(cluster, 1).await;
         signal(layout.coordinators[0].pid, Signal::STOP);
         drop(holders);
+        // The coordinator resumes past the request's deadline.
+        tokio::time::sleep(Duration::from_secs(4)).await;
         wait_for_lock_count(cluster, 0).await;
         signal(layout.coordinators[0].pid, Signal::CONT);
     };
