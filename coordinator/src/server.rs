@@ -12,7 +12,7 @@ use crate::control::readiness::Readiness;
 use crate::control::rebalance::{PlanRunner, RebalanceScheduler, Rebalancer};
 use crate::control::reconcile::CollectionReconciler;
 use crate::control::recovery::CatalogMonitor;
-use crate::control::{failover, moves};
+use crate::control::{failover, maintainer, moves};
 use crate::embedding::Embedders;
 use crate::http::{self, Admission, AppComponents, AppState, HttpListener, OriginPolicy, ServeTimeouts};
 use crate::read::{CursorSigner, EntryReader};
@@ -243,6 +243,7 @@ async fn serve_until(
     let pool_sync = tokio::spawn(sync_pools_with_catalog(node.clone(), workers.clone()));
     let catch_up_task = tokio::spawn(catch_up(node.clone(), config.requires_api_keys()));
     let membership_task = tokio::spawn(node.clone().run_membership_maintenance());
+    let is_maintainer = maintainer::watch_role(node.clone(), readiness.clone());
 
     let parts = BaseParts {
         workers,
@@ -256,9 +257,9 @@ async fn serve_until(
     };
     let app = build_app(&config, &credentials, parts);
 
-    let scheduler = RebalanceScheduler::start(node.clone(), app.rebalancer.clone());
+    let scheduler = RebalanceScheduler::start(node.clone(), is_maintainer.clone(), app.rebalancer.clone());
     let downtime_monitor = DowntimeMonitor::start(node.clone(), status_cache, app.metrics.clone());
-    let copy_repair = app.writer.references().start_copy_repair();
+    let copy_repair = app.writer.references().start_copy_repair(is_maintainer);
 
     tracing::info!(
         id = %node.id(), cluster = node.routing_table().catalog.cluster_id(), listen = %config.server.listen, "coordinator is serving"

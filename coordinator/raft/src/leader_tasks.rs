@@ -7,6 +7,7 @@ use atoll_proto::error_chain;
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::{self, JoinSet};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::task::AbortOnDropHandle;
@@ -35,7 +36,23 @@ impl LeaderTasks {
         I: Copy + Eq + Hash + Send + Sync + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let task = tokio::spawn(async move { node.while_leading(|| drive_all(&node, &list_pending, &drive)).await });
+        let leadership = node.shared().leadership.clone();
+        Self::start_in_role(node, leadership, list_pending, drive)
+    }
+
+    /// Like [`Self::start`], for tasks that the leader may delegate. They run while `role` is true.
+    pub fn start_in_role<I, F>(
+        node: CatalogNode,
+        role: watch::Receiver<bool>,
+        list_pending: impl Fn(&Catalog) -> Vec<I> + Send + Sync + 'static,
+        drive: impl Fn(I) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        I: Copy + Eq + Hash + Send + Sync + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let task =
+            tokio::spawn(async move { node.while_in_role(role, || drive_all(&node, &list_pending, &drive)).await });
         Self { _task: AbortOnDropHandle::new(task) }
     }
 }

@@ -158,10 +158,14 @@ impl CatalogNode {
     /// cancelled when either ends, and a new one is started when both hold again. Returns when the work
     /// completes or the node stops.
     pub async fn while_leading<F: Future<Output = ()>>(&self, work: impl Fn() -> F) {
-        let mut leadership = self.shared.leadership.clone();
+        self.while_in_role(self.shared.leadership.clone(), work).await;
+    }
+
+    /// Like [`Self::while_leading`], for any role. `role` is true while this coordinator has it.
+    pub async fn while_in_role<F: Future<Output = ()>>(&self, mut role: watch::Receiver<bool>, work: impl Fn() -> F) {
         let mut status = self.comparison().watch_status();
 
-        while leadership.wait_for(|is_leader| *is_leader).await.is_ok() {
+        while role.wait_for(|has_role| *has_role).await.is_ok() {
             let work_if_current = async {
                 loop {
                     // The waits cannot fail, because this node holds the sender.
@@ -176,7 +180,7 @@ impl CatalogNode {
 
             tokio::select! {
                 () = work_if_current => return,
-                lost = leadership.wait_for(|is_leader| !*is_leader) => if lost.is_err() { return },
+                lost = role.wait_for(|has_role| !*has_role) => if lost.is_err() { return },
             }
         }
     }

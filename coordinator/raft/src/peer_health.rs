@@ -49,6 +49,9 @@ pub struct PeerHealth {
     pub impairment: Option<ImpairmentLevel>,
     /// The primaries whose PostgreSQL this coordinator cannot use. Filled in by the HTTP handler.
     pub unusable_primaries: BTreeSet<WorkerId>,
+    /// On the leader, the coordinator that should run the tasks that need direct links to the workers.
+    /// `None` on any other node. Filled in by the HTTP handler.
+    pub maintainer: Option<CoordinatorId>,
     /// True if the coordinator cannot flush its Raft log, so that its catalog no longer changes.
     pub disk_stalled: bool,
     /// The positions of the workers' catalog copies that this coordinator knows.
@@ -67,6 +70,7 @@ impl PeerHealth {
             reachability: AgentReachability::default(),
             impairment: None,
             unusable_primaries: BTreeSet::new(),
+            maintainer: None,
             disk_stalled: false,
             copies: CopyPositions::default(),
         }
@@ -128,6 +132,21 @@ impl CatalogNode {
             best: peers.values().filter_map(|peer| peer.impairment).min(),
             has_majority: 2 * (peers.len() + 1) > coordinators,
         }
+    }
+
+    /// Returns the peer that has the level [`PeerLevels::best`]. The lowest ID breaks a tie.
+    pub fn least_impaired_peer(&self) -> Option<CoordinatorId> {
+        let peers = self.shared().peers.up.read().expect(UNPOISONED);
+        let (_, id) = peers.values().filter_map(|peer| Some((peer.impairment?, peer.id))).min()?;
+
+        Some(id)
+    }
+
+    /// Returns the leader's [`PeerHealth::maintainer`], if the leader is a peer that passed the latest
+    /// health check.
+    pub fn reported_maintainer(&self) -> Option<CoordinatorId> {
+        let leader = CoordinatorId(self.metrics().current_leader?);
+        self.shared().peers.up.read().expect(UNPOISONED).get(&leader)?.maintainer
     }
 
     /// Returns true unless all responding peers report that they cannot use a primary's PostgreSQL.

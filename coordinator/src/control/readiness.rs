@@ -8,6 +8,7 @@ use atoll_core::catalog::Group;
 use atoll_core::diagnostics::readiness::{Impairment, ImpairmentTracker};
 use atoll_core::routing::RoutingTable;
 use atoll_postgres::pool::WorkerPools;
+use atoll_proto::CoordinatorId;
 use atoll_proto::api::admin::ReadinessResponse;
 use atoll_raft::{CatalogNode, PeerHealth};
 use parking_lot::Mutex;
@@ -66,10 +67,25 @@ impl Readiness {
 
         PeerHealth {
             impairment,
+            maintainer: self.choose_maintainer(),
             unusable_primaries: unusable.map(|primary| primary.worker).collect(),
             reachability: self.status_cache.reachability(),
             ..self.node.health()
         }
+    }
+
+    /// On the leader, returns the coordinator that should be the [maintainer](super::maintainer).
+    pub(super) fn choose_maintainer(&self) -> Option<CoordinatorId> {
+        if !self.node.is_leader() {
+            return None;
+        }
+
+        // The peers' health checks keep the tracker current.
+        let peers = self.node.peer_levels();
+        let prefers_peer = self.tracker.lock().prefers_peer(peers, self.now_ms());
+
+        let better_peer = self.node.least_impaired_peer().filter(|_| prefers_peer);
+        Some(better_peer.unwrap_or(self.node.id()))
     }
 
     /// Makes the coordinator permanently unready.

@@ -28,7 +28,7 @@ pub(super) fn stale_copy_finding(copy: &StaleCopy) -> Option<Finding> {
             seconds / 60
         ),
         action: "the copy is repaired automatically while its group is reachable; if this persists, check the \
-             group's worker and the leader's log"
+             group's worker and the coordinators' logs"
             .to_owned(),
     })
 }

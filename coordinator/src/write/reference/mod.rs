@@ -8,7 +8,7 @@
 //!    visible to reads but unacknowledged.
 //! 3. **Propagate.** Read the affected rows back, and overwrite them in each secondary copy. A crash
 //!    leaves some copies without some of the rows.
-//! 4. **Mark** each copy that missed the write as *stale* in the catalog, so that the leader repairs
+//! 4. **Mark** each copy that missed the write as *stale* in the catalog, so that the maintainer repairs
 //!    it (`repair`). If marking fails, the request fails although the write has committed, and
 //!    `stale_marker` retries the mark in the background.
 //! 5. **Unlock**, and respond. An acknowledged write has reached every copy that the coordinator

@@ -1,4 +1,4 @@
-//! Repairs stale copies of reference collections, on the Raft leader. A repair compares row digests
+//! Repairs stale copies of reference collections, on the maintainer. A repair compares row digests
 //! with the authoritative copy page by page, and copies the rows that differ.
 //!
 //! Every group has a full copy of such a collection. The *authoritative* copy serves reads and is
@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
 const MAX_CONCURRENT_REPAIRS: usize = 2;
@@ -56,12 +56,12 @@ struct CopyPair {
 }
 
 impl ReferenceWriter {
-    /// Starts the tasks that repair stale copies while this coordinator is the leader.
-    pub fn start_copy_repair(&self) -> LeaderTasks {
+    /// Starts the tasks that repair stale copies while this coordinator is the maintainer.
+    pub fn start_copy_repair(&self, is_maintainer: watch::Receiver<bool>) -> LeaderTasks {
         let writer = self.clone();
         let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REPAIRS));
         let repair = move |copy| repair_with_retry(writer.clone(), permits.clone(), copy);
-        LeaderTasks::start(self.node.clone(), Catalog::stale_copies, repair)
+        LeaderTasks::start_in_role(self.node.clone(), is_maintainer, Catalog::stale_copies, repair)
     }
 
     /// Returns the copies that would become authoritative if the group `removed` were removed, and

@@ -15,7 +15,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A collection's copy on a group.
 pub(super) type CopyId = (CollectionId, GroupId);
 
-/// Marks copies as stale, so that the leader repairs them. Clones share one background task.
+/// Marks copies as stale, so that the maintainer repairs them. Clones share one background task.
 #[derive(Clone)]
 pub(super) struct StaleMarker {
     node: CatalogNode,

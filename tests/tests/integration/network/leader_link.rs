@@ -1,10 +1,12 @@
 //! Verifies that the leader's tasks continue while it has its Raft majority and cannot reach the workers.
 
 use super::fixture::{self, Fixture, TIMEOUT, assert_no_failures, peers_of};
-use cluster_tests::ClusterOptions;
-use cluster_tests::cluster::moves;
+use cluster_tests::api::entries::entry_path;
 use cluster_tests::cluster::reshard::{self, ReshardRequest};
+use cluster_tests::cluster::{moves, sql};
 use cluster_tests::faults::injectors::{Failpoint, coordinator_name};
+use cluster_tests::support::poll;
+use cluster_tests::{ClusterOptions, CommandLine};
 use http::Method;
 use serde_json::json;
 
@@ -77,6 +79,56 @@ fn coordinator_without_links_to_the_workers_creates_a_restore_point() {
         let request = client.request(Method::POST, "/v1/admin/archive/restore-points").header("x-timeout-ms", "60000");
         let response = request.json(&json!({"name": "partitioned"})).send().await;
         assert!(response.status < 300, "{}", response.text());
+    });
+}
+
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn stale_reference_copy_is_repaired_without_the_leaders_link() {
+    fixture::run(ClusterOptions::new("network_leader_repair"), async |fixture| {
+        let leader = fixture.cluster.leader().await;
+        let client = fixture.cluster.client_for(leader);
+        client.put("/v1/collections/r", &json!({"distribution": "reference"})).await.expect(201);
+
+        // The oldest group has the first shard and the authoritative copy.
+        let shards = reshard::placements(&client).await;
+        let mut workers = fixture.cluster.layout().workers;
+        workers.retain(|worker| worker.group != shards[&0].group);
+
+        fixture.network.cut(&coordinator_name(leader), &workers[0].name);
+        client.put(&entry_path("r", "n", "k"), &json!({"value": "v"})).await.expect(201);
+
+        poll::until("the copy's repair", TIMEOUT, async || {
+            let rows = sql::rows(&workers[0].dsn, "select value from atoll_reference.r").await;
+            if rows == ["v"] { Ok(()) } else { Err(format!("{rows:?}")) }
+        })
+        .await;
+        assert_eq!(fixture.cluster.leader().await, leader, "an election must not be the reason for the success");
+    });
+}
+
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn scheduled_rebalance_runs_without_the_leaders_links() {
+    fixture::run(ClusterOptions::new("network_leader_schedule"), async |fixture| {
+        let leader = fixture.cluster.leader().await;
+        let client = fixture.cluster.client_for(peers_of(leader)[0]);
+        let (shard, _) = moves::shard_of(&client, "c", &fixture.namespaces["g1"]).await;
+        let id = moves::start(&client, shard, "g2").await;
+        reshard::wait_until_done(&client, id).await;
+
+        cut_from_workers(fixture, leader);
+        fixture.wait_until_not_ready(leader, "this one cannot").await;
+        let enable = ["rebalance", "policy", "--enable", "--schedule", "* * * * *", "--by", "count"];
+        CommandLine::new(client.base_url()).run(&enable).await.expect(0);
+
+        poll::until("a shard to return to g1", 2 * TIMEOUT, async || {
+            let shards = reshard::placements(&client).await;
+            if shards.values().any(|shard| shard.group == "g1") { Ok(()) } else { Err("g1 is empty".to_owned()) }
+        })
+        .await;
+        moves::wait_for_cleanup(&fixture.cluster, &client).await;
+        assert_eq!(fixture.cluster.leader().await, leader, "an election must not be the reason for the success");
     });
 }
 

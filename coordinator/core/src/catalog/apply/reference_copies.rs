@@ -8,13 +8,13 @@
 //!   that it could not update as stale before it releases the lock and acknowledges the write. If
 //!   marking fails, the client must retry.
 //! - **A group that joins** after the collection was created starts with an empty, stale copy.
-//! - **The leader** repairs a stale copy. It renews the stale mark, compares the copy with the
+//! - **One coordinator** repairs a stale copy. It renews the stale mark, compares the copy with the
 //!   authoritative one page by page, taking the lock for each batch of differences that it copies,
 //!   and finally marks the copy in sync.
 //!
 //! A stale mark records its version, and a repair succeeds only if the mark was not renewed in the
-//! meantime. A concurrent write therefore either reaches the copy or keeps it stale. If the leader
-//! fails, the next one restarts the repair but does not transfer matching rows again. The copy of
+//! meantime. A concurrent write therefore either reaches the copy or keeps it stale. If the coordinator
+//! fails, another one restarts the repair but does not transfer matching rows again. The copy of
 //! an unreachable group stays stale until the group recovers.
 //!
 //! Three kinds of divergence are not marked:
