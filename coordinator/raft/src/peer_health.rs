@@ -47,6 +47,8 @@ pub struct PeerHealth {
     pub reachability: AgentReachability,
     /// `None` if the coordinator should receive no requests at all. Filled in by the HTTP handler.
     pub impairment: Option<ImpairmentLevel>,
+    /// Describes the impairments if they make the coordinator unready. Filled in by the HTTP handler.
+    pub unready_reasons: Option<Vec<String>>,
     /// The primaries whose PostgreSQL this coordinator cannot use. Filled in by the HTTP handler.
     pub unusable_primaries: BTreeSet<WorkerId>,
     /// On the leader, the coordinator that should run the tasks that need direct links to the workers.
@@ -69,6 +71,7 @@ impl PeerHealth {
             matched: BTreeMap::new(),
             reachability: AgentReachability::default(),
             impairment: None,
+            unready_reasons: None,
             unusable_primaries: BTreeSet::new(),
             maintainer: None,
             disk_stalled: false,
@@ -132,6 +135,12 @@ impl CatalogNode {
             best: peers.values().filter_map(|peer| peer.impairment).min(),
             has_majority: 2 * (peers.len() + 1) > coordinators,
         }
+    }
+
+    /// Returns each responding peer that has [`PeerHealth::unready_reasons`].
+    pub fn impaired_peers(&self) -> Vec<(CoordinatorId, Vec<String>)> {
+        let peers = self.shared().peers.up.read().expect(UNPOISONED);
+        peers.values().filter_map(|peer| Some((peer.id, peer.unready_reasons.clone()?))).collect()
     }
 
     /// Returns the peer that has the level [`PeerLevels::best`]. The lowest ID breaks a tie.

@@ -218,6 +218,7 @@ impl Diagnostics {
             coordinators_down: down.map(|coordinator| (coordinator.id.0, coordinator.http.clone())).collect(),
             stalled_coordinators: self.node.stalled_coordinators().into_iter().map(|id| id.0).collect(),
             partitions: partitions.collect(),
+            impaired_peers: self.node.impaired_peers().into_iter().map(|(id, reasons)| (id.0, reasons)).collect(),
             workers: workers.collect(),
             // Finding these requires connection attempts, so `findings` fills them in.
             unreachable_servers: Vec::new(),

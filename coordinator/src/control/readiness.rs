@@ -51,22 +51,20 @@ impl Readiness {
         let is_blocked = !reasons.is_empty();
 
         reasons.extend(self.observe_impairments(&routing));
-        let peers = self.node.peer_levels();
-        let prefers_peer = self.tracker.lock().prefers_peer(peers, self.now_ms());
-
-        ReadinessResponse { ready: !is_blocked && !prefers_peer, reasons }
+        ReadinessResponse { ready: !is_blocked && !self.prefers_peer(), reasons }
     }
 
     /// Returns the response to another coordinator's health check.
     pub(crate) fn peer_health(&self) -> PeerHealth {
         let routing = self.node.routing_table();
-        self.observe_impairments(&routing);
+        let reasons = self.observe_impairments(&routing);
 
         let impairment = self.blockers(&routing).is_empty().then(|| self.tracker.lock().level());
         let unusable = routing.primaries().into_iter().filter(|primary| self.pools.is_unusable(primary));
 
         PeerHealth {
             impairment,
+            unready_reasons: (impairment.is_some() && self.prefers_peer()).then_some(reasons),
             maintainer: self.choose_maintainer(),
             unusable_primaries: unusable.map(|primary| primary.worker).collect(),
             reachability: self.status_cache.reachability(),
@@ -81,16 +79,18 @@ impl Readiness {
         }
 
         // The peers' health checks keep the tracker current.
-        let peers = self.node.peer_levels();
-        let prefers_peer = self.tracker.lock().prefers_peer(peers, self.now_ms());
-
-        let better_peer = self.node.least_impaired_peer().filter(|_| prefers_peer);
+        let better_peer = self.node.least_impaired_peer().filter(|_| self.prefers_peer());
         Some(better_peer.unwrap_or(self.node.id()))
     }
 
     /// Makes the coordinator permanently unready.
     pub(crate) fn begin_shutdown(&self) {
         self.shutting_down.store(true, Ordering::Relaxed);
+    }
+
+    fn prefers_peer(&self) -> bool {
+        let peers = self.node.peer_levels();
+        self.tracker.lock().prefers_peer(peers, self.now_ms())
     }
 
     fn blockers(&self, routing: &RoutingTable) -> Vec<String> {

@@ -77,6 +77,8 @@ pub struct ClusterHealth {
     pub stalled_coordinators: Vec<u64>,
     /// The coordinators that are partitioned from workers, which may include the local coordinator.
     pub partitions: Vec<CoordinatorPartition>,
+    /// The ID and the impairments of each other coordinator that is unready because a peer serves better.
+    pub impaired_peers: Vec<(u64, Vec<String>)>,
     pub workers: Vec<WorkerHealth>,
     /// Workers that are up according to their agents, but whose PostgreSQL this coordinator cannot
     /// connect to. Each item is the worker's name and `host:port: error`.
@@ -134,6 +136,7 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
     check_convergence(cluster, &mut findings);
     findings.extend(cluster.stalled_coordinators.iter().copied().map(resources::stalled_coordinator_finding));
     findings.extend(cluster.partitions.iter().map(partitions::partition_finding));
+    findings.extend(partitions::impaired_peer_findings(cluster));
 
     // Skip the workers that this coordinator is partitioned from. They are not down, and the local
     // copy of their status is stale.

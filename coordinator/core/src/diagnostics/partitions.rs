@@ -1,5 +1,6 @@
-//! The finding for a coordinator that cannot reach workers which other coordinators can reach.
+//! The findings for a coordinator that cannot reach servers which other coordinators can reach.
 
+use super::ClusterHealth;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 
 /// A coordinator that is [partitioned](crate::diagnostics::reachability) from some workers.
@@ -42,6 +43,20 @@ pub(super) fn partition_finding(partition: &CoordinatorPartition) -> Finding {
         ),
         action,
     }
+}
+
+/// Reports the impaired peers that have no such finding yet. Behind a load balancer, an operator
+/// reaches only the ready coordinators.
+pub(super) fn impaired_peer_findings(cluster: &ClusterHealth) -> impl Iterator<Item = Finding> {
+    let is_reported = |id: u64| cluster.partitions.iter().any(|partition| partition.coordinator == id);
+
+    cluster.impaired_peers.iter().filter(move |(id, _)| !is_reported(*id)).map(|(id, reasons)| Finding {
+        severity: Severity::Error,
+        code: FindingCode::CoordinatorPartitioned,
+        subject: format!("coordinator {id}"),
+        detail: format!("coordinator {id} is not ready, and reports: {}", reasons.join("; ")),
+        action: "run `atoll doctor` against that coordinator, and repair its network or stop it".to_owned(),
+    })
 }
 
 #[cfg(test)]

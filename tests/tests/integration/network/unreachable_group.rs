@@ -36,6 +36,7 @@ fn closed_postgres_port_is_reported_by_doctor_and_readiness() {
             }
             findings::wait_for(&client, "worker-unreachable", &["w1"]).await;
             fixture.wait_until_not_ready(1, "PostgreSQL of worker w1").await;
+            findings::wait_for(&fixture.cluster.client_for(2), "coordinator-partitioned", &["worker w1"]).await;
 
             fixture.network.heal();
             for writer in writers {
