@@ -125,6 +125,22 @@ async fn interrupted_joint_consensus_is_finished() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn decision_of_a_former_leader_is_not_forwarded() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let internal = format!("http://{}", listener.local_addr().unwrap());
+    let accepting_leader = Router::new().route(PROPOSE_PATH, post(|| async { r#"{"outcome":"done","index":0}"# }));
+    tokio::spawn(async move { axum::serve(listener, accepting_leader).await.unwrap() });
+
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), 2, Vote::new_committed(1, 1), vec![BTreeSet::from([1])], &internal).await;
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    node.propose(CatalogCommand::CatchUp, deadline).await.unwrap();
+
+    let result = node.propose_as_leader(CatalogCommand::CatchUp, deadline).await;
+    assert!(matches!(result, Err(ProposeError::NoLeader)), "{result:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proposal_is_not_retried_after_unparsable_response() {
     let newer = r#"{"outcome":{"refused":"unheard_of"},"index":9}"#;
     let (error, request_count) = propose_to((StatusCode::OK, newer.to_owned())).await;

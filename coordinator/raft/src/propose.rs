@@ -153,14 +153,41 @@ impl CatalogNode {
             let detail = "the leader runs an older version that does not support this command: upgrade it first";
             return Err(ProposeError::Rejected(Problem::new(ProblemCode::MalformedJson, detail).into()));
         }
+
+        let deadline = Instant::now() + Duration::from_millis(forwarded.timeout_ms);
+        self.propose_without_forwarding(forwarded.envelope, deadline).await
+    }
+
+    /// Like [`Self::propose`], for a decision that rests on this leader's own observations. A deposed
+    /// leader was probably partitioned, so its decisions must not reach its successor.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NoLeader`] if this coordinator is not the leader, or is deposed meanwhile.
+    pub async fn propose_as_leader(
+        &self,
+        command: CatalogCommand,
+        deadline: Instant,
+    ) -> Result<CommittedCommand, ProposeError> {
+        let started = Instant::now();
+        let committed = self.propose_without_forwarding(CommandEnvelope::new(command), deadline).await?;
+
+        self.record_commit_latency(&LeaderLocation::Local, started);
+        self.wait_for_applied(committed.index, deadline).await;
+        Ok(committed)
+    }
+
+    async fn propose_without_forwarding(
+        &self,
+        envelope: CommandEnvelope,
+        deadline: Instant,
+    ) -> Result<CommittedCommand, ProposeError> {
         if self.leader() != Some(LeaderLocation::Local) {
             return Err(ProposeError::NoLeader);
         }
+        self.check_allowed(&envelope.command).await?;
 
-        let deadline = Instant::now() + Duration::from_millis(forwarded.timeout_ms);
-        self.check_allowed(&forwarded.envelope.command).await?;
-
-        match propose_local(self, forwarded.envelope, deadline).await {
+        match propose_local(self, envelope, deadline).await {
             AttemptOutcome::Committed(committed) => Ok(committed),
             AttemptOutcome::NotLeader => Err(ProposeError::NoLeader),
             AttemptOutcome::Unknown => Err(ProposeError::OutcomeUnknown),

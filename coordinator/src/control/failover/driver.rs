@@ -130,6 +130,10 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, n
 
 impl GroupDriver {
     fn observe(&mut self, group: &Group, state: &ReplicationState) {
+        if !self.node.is_confirmed_leader() {
+            self.observer.record_lost_quorum(Instant::now());
+        }
+
         let is_new = self.observer.observe(state, Instant::now());
         if !is_new {
             return;
@@ -214,7 +218,7 @@ impl GroupDriver {
 
     fn propose_next(&mut self, catalog: &Catalog, state: &ReplicationState) {
         let now = Instant::now();
-        if self.proposing || now < self.next_proposal_at {
+        if self.proposing || now < self.next_proposal_at || !self.node.is_confirmed_leader() {
             return;
         }
 
@@ -228,7 +232,7 @@ impl GroupDriver {
         let command = CatalogCommand::ChangeGroup { id: self.id, decided_at: state.changed_at, change: change.clone() };
         let node = self.node.clone();
         self.calls.spawn(async move {
-            let result = node.propose(command, now + PROPOSE_TIMEOUT).await;
+            let result = node.propose_as_leader(command, now + PROPOSE_TIMEOUT).await;
             CallOutcome::Proposed(change, result)
         });
     }

@@ -210,6 +210,12 @@ impl GroupObserver {
         is_new
     }
 
+    /// Records that the leader has no Raft majority. It may be the partitioned one, so the reports that it
+    /// has missed so far do not count against the primary, as after a pause.
+    pub(super) fn record_lost_quorum(&mut self, now: Instant) {
+        self.observing_since = now;
+    }
+
     /// Updates the timers that refer to the current primary, and restarts them for a new one.
     fn observe_primary(&mut self, state: &ReplicationState, now: Instant) {
         let primary = Some((state.primary, state.generation));

@@ -28,7 +28,7 @@ pub(super) async fn monitor(
         let Some(command) = plan(&node, &status_cache, &pools, group).await else { continue };
 
         tracing::info!(%group, "no coordinator can use the primary's PostgreSQL; requesting a switchover");
-        if let Err(error) = node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
+        if let Err(error) = node.propose_as_leader(command, Instant::now() + PROPOSE_TIMEOUT).await {
             tracing::info!(%group, error = error_chain(&error), "failed to start a switchover; will retry");
         }
     }

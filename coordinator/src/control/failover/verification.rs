@@ -90,7 +90,7 @@ async fn try_fence_all(node: &CatalogNode, agents: &AgentClient, id: GroupId) {
     tracing::info!(%group, "failing over among all members, because an in-sync replica is missing");
 
     let command = CatalogCommand::ChangeGroup { id, decided_at: state.changed_at, change };
-    if let Err(error) = node.propose(command, Instant::now() + CALL_TIMEOUT).await {
+    if let Err(error) = node.propose_as_leader(command, Instant::now() + CALL_TIMEOUT).await {
         tracing::info!(%group, %error, "failed to commit the failover; will retry");
     }
 }

@@ -481,7 +481,7 @@ impl MoveDriver {
     }
 
     async fn propose(&mut self, command: CatalogCommand) {
-        match self.node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
+        match self.node.propose_as_leader(command, Instant::now() + PROPOSE_TIMEOUT).await {
             Ok(committed) if committed.outcome == CommandOutcome::Done => self.proposal_failures.reset(),
             // The move changed concurrently. The next iteration uses the new state.
             Ok(_) => sleep(FAST_RETRY_DELAY).await,

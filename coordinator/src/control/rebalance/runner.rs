@@ -49,7 +49,7 @@ async fn start_planned_moves(node: &CatalogNode, status_cache: &AgentStatusCache
         };
 
         // The next routing table's catalog shows the outcome. An outdated command has no effect.
-        if let Err(error) = node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
+        if let Err(error) = node.propose_as_leader(command, Instant::now() + PROPOSE_TIMEOUT).await {
             log_failure!(failures, error.to_string(), "failed to start a planned move; will retry");
             sleep(RETRY_DELAY).await;
         } else {

@@ -118,7 +118,7 @@ async fn skip_lost_versions(node: &CatalogNode, applied: CatalogVersion) {
     tracing::info!(%version, %applied, "skipping catalog versions that the workers have already applied");
 
     let past = CatalogVersion(applied.0 + RECOVERY_VERSION_GAP);
-    if let Err(error) = node.propose(CatalogCommand::SkipVersions { past }, deadline).await {
+    if let Err(error) = node.propose_as_leader(CatalogCommand::SkipVersions { past }, deadline).await {
         tracing::warn!(%error, "failed to skip the lost catalog versions; will retry");
     }
 }
@@ -130,7 +130,7 @@ async fn mark_converged(node: &CatalogNode, plan: &ReconcilePlan, failures: &mut
 
     for (id, changed_at) in &plan.converged {
         let command = CatalogCommand::MarkCollectionConverged { id: *id, changed_at: *changed_at };
-        match node.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
+        match node.propose_as_leader(command, Instant::now() + PROPOSE_TIMEOUT).await {
             Ok(committed) if committed.outcome == CommandOutcome::Done => {
                 tracing::info!(collection = %id, %changed_at, "collection converged");
             }
