@@ -11,8 +11,8 @@ use atoll_proto::internal::agent::COORDINATOR_ROLE;
 use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
 use parking_lot::{Mutex, MutexGuard};
 use secrecy::ExposeSecret;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_postgres::error::{DbError, SqlState};
@@ -22,7 +22,7 @@ use tokio_postgres::{Config, Error};
 const MIN_POOLER_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_POOLER_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// A probe fills a jumbo frame in each direction, so that it also fails on a link with a wrong MTU.
-const PROBE_BYTES: usize = 9_000;
+pub(crate) static PROBE_SQL: LazyLock<String> = LazyLock::new(|| format!("select '{}'", "x".repeat(9_000)));
 
 /// A connection could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -114,8 +114,7 @@ impl SessionManager {
     pub(super) async fn probe_primary(&self) -> Result<(), ConnectError> {
         let session = managed::Manager::create(self).await?;
 
-        let echo = format!("select '{}'", "x".repeat(PROBE_BYTES));
-        session.batch_execute(&echo).await.map_err(|error| self.classify(error))?;
+        session.batch_execute(&PROBE_SQL).await.map_err(|error| self.classify(error))?;
 
         if self.pooler.is_some() && self.is_standby() {
             return Err(ConnectError::Pooler(PoolerProblem::Standby));

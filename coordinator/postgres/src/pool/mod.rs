@@ -25,6 +25,7 @@ pub(crate) mod worker_pool;
 pub use connection::PooledConnection;
 pub use error::ShardError;
 pub use execute::Checkout;
+pub(crate) use manager::PROBE_SQL;
 pub use pipeline::{ReservedRows, WriteOutput};
 pub use registry::WorkerPools;
 pub use replica_latency::ReadTimer;

@@ -17,7 +17,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::types::Type;
 
 /// Timeout of one probe.
@@ -25,6 +25,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Readiness checks probe a server after this long without a response. After a failed probe, they
 /// wait only for `PROBE_TIMEOUT`, which still keeps probes from overlapping.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+/// The delay before each probe of [`WorkerPool::wait_until_unreachable`].
+const SLOW_STATEMENT_THRESHOLD: Duration = Duration::from_millis(500);
 /// A server is unusable after this many failed probes in a row.
 const MAX_PROBE_FAILURES: u32 = 2;
 /// Failed probes no longer count if no probe has started for this long.
@@ -116,6 +118,18 @@ impl WorkerPool {
     /// Probes a primary now. A full server passes, because the pool's own connections may still work.
     pub async fn probe_primary(&self) -> bool {
         matches!(self.probe_new_connection().await, Ok(()) | Err(ConnectError::NoFreeConnection(_)))
+    }
+
+    /// Probes a primary periodically, and returns when a probe fails. Racing this against a statement
+    /// distinguishes a broken link from a slow server.
+    pub async fn wait_until_unreachable(&self) {
+        loop {
+            sleep(SLOW_STATEMENT_THRESHOLD).await;
+
+            if !self.probe_primary().await {
+                return;
+            }
+        }
     }
 
     /// Probes a standby now, and returns true if it would be usable as the primary.

@@ -17,7 +17,7 @@ use crate::pool::pipeline::BoundStatement;
 use crate::pool::session::ReadSettings;
 use crate::pool::statement::{EncodedVector, SqlBuilder};
 use crate::pool::unless_superseded;
-use crate::pool::{PooledConnection, ShardError, WorkerPool};
+use crate::pool::{PROBE_SQL, PooledConnection, ShardError, WorkerPool};
 use crate::sql::ShardTable;
 use atoll_fairness::MemorySize;
 use atoll_proto::api::entry::EntryId;
@@ -150,7 +150,7 @@ async fn send_heartbeats(connection: Arc<PooledConnection>, until: Instant) {
     while Instant::now() < until {
         sleep(HEARTBEAT_INTERVAL).await;
 
-        if connection.session().batch_execute("").await.is_err() {
+        if connection.session().batch_execute(&PROBE_SQL).await.is_err() {
             return;
         }
     }

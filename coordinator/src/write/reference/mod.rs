@@ -8,10 +8,10 @@
 //!    visible to reads but unacknowledged.
 //! 3. **Propagate.** Read the affected rows back, and overwrite them in each secondary copy. A crash
 //!    leaves some copies without some of the rows.
-//! 4. **Mark** each copy that missed the write as *stale* in the catalog, so that the maintainer repairs
-//!    it (`repair`). If marking fails, the request fails although the write has committed, and
+//! 4. **Unlock, and mark** each copy that missed the write as *stale* in the catalog, so that the maintainer
+//!    repairs it (`repair`). If marking fails, the request fails although the write has committed, and
 //!    `stale_marker` retries the mark in the background.
-//! 5. **Unlock**, and respond. An acknowledged write has reached every copy that the coordinator
+//! 5. **Respond.** An acknowledged write has reached every copy that the coordinator
 //!    knew of, or that copy is marked stale.
 //!
 //! Copies can differ without a stale mark if a crash or a cancellation interrupts steps 2 to 4, or if
@@ -48,7 +48,7 @@ use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 
-/// Maximum wait for a secondary copy. The writer lock is held meanwhile.
+/// Maximum wait for a secondary copy that responds to probes. The writer lock is held meanwhile.
 const COPY_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a copy that is already stale, so that a hung copy does not delay every write. It
 /// is extended if the authoritative write was slow.
@@ -337,17 +337,16 @@ impl ReferenceWriteGuard<'_> {
         self.finish(deadline).await
     }
 
-    /// Marks the copies that missed the write as stale, and releases the lock.
+    /// Releases the lock, and marks the copies that missed the write as stale.
     async fn finish(mut self, deadline: Instant) -> Result<(), RequestError> {
-        let result = match self.cause.take() {
-            None => Ok(()),
-            // This rare path is boxed. Otherwise every write's future would be as large as that of
-            // a catalog proposal.
-            Some(cause) => Box::pin(self.mark_missed_stale(cause, deadline)).await,
+        let Some(cause) = self.cause.take() else {
+            self.release().await;
+            return Ok(());
         };
 
-        self.release().await;
-        result
+        // This rare path is boxed. Otherwise every write's future would be as large as that of a
+        // catalog proposal.
+        Box::pin(self.mark_missed_stale(cause, deadline)).await
     }
 
     /// Returns true if the writer lock is still held. Otherwise records that all secondary copies
@@ -437,11 +436,18 @@ impl ReferenceWriteGuard<'_> {
             let response = operation(target.clone(), until);
 
             async move {
+                let timed_out = || ShardError::DeadlineExceeded { worker: secondary.pool.worker().to_owned() };
                 if until == now {
-                    return Err(ShardError::DeadlineExceeded { worker: secondary.pool.worker().to_owned() });
+                    return Err(timed_out());
                 }
+
                 let span = worker_span::sql("propagate", &target);
-                span.finish(response.await).inspect_err(|_| failures.record(group))
+                // Other coordinators wait for the writer lock, and may be able to reach this copy.
+                let result = tokio::select! {
+                    result = response => result,
+                    () = Box::pin(target.pool.wait_until_unreachable()) => Err(timed_out()),
+                };
+                span.finish(result).inspect_err(|_| failures.record(group))
             }
         });
 
@@ -476,15 +482,19 @@ impl ReferenceWriteGuard<'_> {
 
     /// Marks the copies that missed the write as stale. If that fails, the client must retry the
     /// write.
-    async fn mark_missed_stale(&mut self, cause: ShardError, deadline: Instant) -> Result<(), RequestError> {
+    async fn mark_missed_stale(self, cause: ShardError, deadline: Instant) -> Result<(), RequestError> {
         debug_assert!(!self.missed.is_empty(), "a cause is recorded only together with a copy that missed the write");
 
         let total = self.secondaries.len() + self.missed.len();
-        let (groups, failures): (BTreeSet<GroupId>, _) = std::mem::take(&mut self.missed).into_iter().unzip();
+        let (groups, failures): (BTreeSet<GroupId>, _) = self.missed.into_iter().unzip();
 
         let marker = &self.writer.stale_marker;
         let deadline = deadline.max(Instant::now() + MIN_MARK_TIMEOUT);
-        let Err(error) = marker.mark(self.collection, groups.clone(), deadline).await else { return Ok(()) };
+        let mark = marker.mark(self.collection, groups.clone(), deadline);
+
+        // A coordinator that has no leader must not block the writers on the other coordinators.
+        let (marked, ()) = tokio::join!(mark, self.writer_lock.release());
+        let Err(error) = marked else { return Ok(()) };
 
         tracing::warn!(collection = %self.collection, %error, "failed to mark reference copies as stale");
         marker.mark_in_background(self.collection, groups);

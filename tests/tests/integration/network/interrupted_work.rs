@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 const COORDINATORS: [&str; 3] = ["coordinator-1", "coordinator-2", "coordinator-3"];
 /// The server's keepalives close a connection after 60 s.
 const LONG_PARTITION: Duration = Duration::from_secs(65);
+/// Selects the sessions that hold or wait for a reference collection's writer lock.
+const WRITER_LOCKS_SQL: &str = "select pid from pg_locks where classid = x'61746f6c'::int and objsubid = 2";
 
 #[test]
 #[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
@@ -130,11 +132,27 @@ fn group_accepts_writes_again_after_losing_its_quorum() {
     });
 }
 
-/// The first writer waits for the secondary copy when it loses the lock, and reaches that copy again later.
 #[test]
 #[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
 fn partitioned_reference_writer_neither_blocks_nor_overwrites_the_next() {
-    fixture::run(ClusterOptions::new("network_reference_lock"), async |fixture| {
+    check_lost_writer_lock("network_reference_lock", LockLoss::Partition);
+}
+
+/// The link returns before the first writer gives up on the secondary copy.
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn late_statement_of_a_reference_writer_overwrites_nothing() {
+    check_lost_writer_lock("network_reference_late", LockLoss::Termination);
+}
+
+enum LockLoss {
+    Partition,
+    Termination,
+}
+
+/// The first writer waits for the secondary copy when it loses the lock, and reaches that copy again later.
+fn check_lost_writer_lock(cluster_name: &'static str, loss: LockLoss) {
+    fixture::run(ClusterOptions::new(cluster_name), async |fixture| {
         let leader = fixture.cluster.leader().await;
         let [follower, _] = fixture::peers_of(leader);
 
@@ -165,7 +183,14 @@ fn partitioned_reference_writer_neither_blocks_nor_overwrites_the_next() {
         let next_writer = async {
             wait_for_value(0, "old").await;
             tokio::time::sleep(Duration::from_millis(500)).await;
-            fixture.network.cut(name, &workers[0].name);
+            match loss {
+                LockLoss::Partition => fixture.network.cut(name, &workers[0].name),
+                LockLoss::Termination => {
+                    let terminate =
+                        format!("select pg_terminate_backend(pid)::text from ({WRITER_LOCKS_SQL}) as locks");
+                    assert_eq!(sql::rows(&workers[0].owner_dsn(), &terminate).await, ["true"]);
+                }
+            }
 
             write(leader, "new", "5000").await.expect(200);
             fixture.network.heal();
@@ -174,6 +199,41 @@ fn partitioned_reference_writer_neither_blocks_nor_overwrites_the_next() {
 
         wait_for_value(0, "new").await;
         wait_for_value(1, "new").await;
+    });
+}
+
+/// The first writer has a long deadline, and keeps a connection to the lock's server.
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn partly_partitioned_reference_writer_fails_no_other_writer() {
+    fixture::run(ClusterOptions::new("network_reference_waiters").default_deadline(), async |fixture| {
+        let leader = fixture.cluster.leader().await;
+        let [follower, _] = fixture::peers_of(leader);
+        let client = fixture.cluster.client_for(follower);
+        client.put("/v1/collections/r", &json!({"distribution": "reference"})).await.expect(201);
+
+        // The oldest group has the first shard and the authoritative copy.
+        let shards = reshard::placements(&client).await;
+        let mut workers = fixture.cluster.layout().workers;
+        workers.sort_by_key(|worker| shards[&0].group != worker.group);
+
+        let path = entry_path("r", "n", "k");
+        let entry = json!({"value": "v".repeat(5_000)});
+        client.put(&path, &entry).await.expect(201);
+
+        for (worker, packets) in [(&workers[1], Packets::ServerPort), (&workers[0], Packets::Large)] {
+            fixture.network.drop_between(&[&worker.name], &[COORDINATORS[usize::from(follower) - 1]], packets);
+
+            let first_writer = client.request(Method::PUT, &path).header("x-timeout-ms", "30000").json(&entry).send();
+            let next_writer = async {
+                let holds_lock = format!("pid in ({WRITER_LOCKS_SQL}) and xact_start < now() - interval '200 ms'");
+                wait_for_session(&workers[0].owner_dsn(), &holds_lock).await;
+
+                fixture.cluster.client_for(leader).put(&path, &entry).await.expect(200);
+                fixture.network.heal();
+            };
+            tokio::join!(Box::pin(first_writer), Box::pin(next_writer));
+        }
     });
 }
 

@@ -5,7 +5,7 @@
 //! copy hold the writer lock, which serializes them and is taken on the oldest group's server.
 //!
 //! - **A writer** updates the authoritative copy, then propagates the result. It marks the copies
-//!   that it could not update as stale before it releases the lock and acknowledges the write. If
+//!   that it could not update as stale before it acknowledges the write. If
 //!   marking fails, the client must retry.
 //! - **A group that joins** after the collection was created starts with an empty, stale copy.
 //! - **One coordinator** repairs a stale copy. It renews the stale mark, compares the copy with the
