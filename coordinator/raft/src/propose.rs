@@ -6,7 +6,7 @@ use super::node::{CatalogNode, LeaderLocation};
 use atoll_common::http::client::CallError;
 use atoll_core::catalog::{CatalogCommand, CommandEnvelope, CommandOutcome, FORMAT};
 use atoll_proto::api::problem::{Problem, ProblemCode};
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::error::ClientWriteError;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -274,18 +274,23 @@ async fn propose_local(node: &CatalogNode, mut envelope: CommandEnvelope, deadli
 
     envelope.timeline = Some(node.shared().timeline);
 
-    match timeout_at(deadline, node.raft().client_write(envelope)).await {
-        Err(_) => AttemptOutcome::Unknown,
-        Ok(Ok(response)) => {
+    let Ok(receiver) = node.raft().client_write_ff(envelope).await else { return AttemptOutcome::Unknown };
+
+    // The receiver outlives a cancelled caller, because openraft logs a warning if it cannot respond.
+    let Ok(Ok(Ok(result))) = timeout_at(deadline, tokio::spawn(receiver)).await else {
+        // The deadline passed or Raft stopped, possibly after the entry was sent.
+        return AttemptOutcome::Unknown;
+    };
+
+    match result {
+        Ok(response) => {
             AttemptOutcome::Committed(CommittedCommand { outcome: response.data, index: response.log_id.index })
         }
         // Also returned if a new leader overwrote the entry. Either way, it is not in this node's
         // log.
-        Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => AttemptOutcome::NotLeader,
-        Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error)))) => {
+        Err(ClientWriteError::ForwardToLeader(_)) => AttemptOutcome::NotLeader,
+        Err(ClientWriteError::ChangeMembershipError(error)) => {
             unreachable!("a catalog command cannot cause a membership error: {error}")
         }
-        // Raft stopped, possibly after the entry was sent.
-        Ok(Err(RaftError::Fatal(_))) => AttemptOutcome::Unknown,
     }
 }
