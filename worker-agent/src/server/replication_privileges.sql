@@ -1,5 +1,5 @@
--- Grants what a standby needs on its primary: the generation records, to compare WAL histories, the
--- file access functions that pg_rewind uses, and a WAL switch, to get past a partial record.
+-- Grants what a standby needs on its primary: the generation records, to compare WAL histories, and
+-- the file access functions that pg_rewind uses.
 create table if not exists atoll.generation (
     generation bigint primary key,
     timeline integer not null,
@@ -10,4 +10,4 @@ grant connect on database DATABASE to ROLE;
 grant usage on schema atoll to ROLE;
 grant select on atoll.generation to ROLE;
 grant execute on function pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), pg_read_binary_file(text),
-    pg_read_binary_file(text, bigint, bigint, boolean), pg_switch_wal() to ROLE;
+    pg_read_binary_file(text, bigint, bigint, boolean) to ROLE;

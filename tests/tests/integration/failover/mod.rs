@@ -6,6 +6,7 @@ mod external_primary;
 mod full_primary_disk;
 mod lagging_standby_promotion;
 mod lease_expiry;
+mod partial_wal_record;
 mod primary_loss;
 mod required_settings;
 mod restored_data_directory;

@@ -54,7 +54,9 @@ impl ControlLoop<'_> {
                 self.failed_starts = if crashed_on_data { count_failed_start(self.failed_starts, space) } else { 0 };
             }
             MemberAction::Detach => replica.detach().await?,
-            MemberAction::Follow { worker } => replica.follow(replica_id, *worker, &persisted.servers).await?,
+            MemberAction::Follow { worker } => {
+                replica.follow(replica_id, local.position, *worker, &persisted.servers).await?
+            }
             MemberAction::Promote => replica.promote().await?,
             MemberAction::RecordGeneration => replica.record_generation(state.generation).await?,
             MemberAction::ApplySynchronousSet { .. } => {

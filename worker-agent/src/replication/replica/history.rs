@@ -20,7 +20,7 @@ use crate::postgres::types::PgLsn;
 use crate::server::data_files;
 use atoll_proto::Lsn;
 use atoll_proto::internal::agent::PostgresAddress;
-use atoll_proto::internal::replication::{PostgresState, WalCompatibility};
+use atoll_proto::internal::replication::WalCompatibility;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ struct TimelineHistory {
 
 /// The primary's current position and history.
 #[derive(Debug, Default)]
-struct PrimaryWal {
+pub(super) struct PrimaryWal {
     timeline: i32,
     lsn: u64,
     /// The LSN at which each ancestor timeline ended.
@@ -59,7 +59,6 @@ struct PrimaryWal {
 impl ReplicaServer {
     /// Compares the WAL position in `observed` with the WAL of the primary at `address`.
     /// `is_same_primary` means that this server was already the primary when the local WAL was written.
-    /// If a standby waits for a segment beyond the primary's WAL, this also advances the primary.
     ///
     /// # Errors
     ///
@@ -78,7 +77,8 @@ impl ReplicaServer {
         let generation = i64::try_from(position.generation.0).unwrap_or(i64::MAX);
         let last_generation = observed.timeline.map(|timeline| (generation, timeline));
         let history = self.read_history()?;
-        let primary = self.query_primary(address, position.lsn).await?;
+        let session = self.connect_to_peer(address).await?;
+        let primary = query_primary(&session, position.lsn).await?;
 
         let recorded_timeline = last_generation.map_or(1, |(_, timeline)| timeline);
         let timeline = history.timeline_at(position.lsn, &primary).max(recorded_timeline);
@@ -88,11 +88,6 @@ impl ReplicaServer {
             return Ok(WalCompatibility::Ahead);
         }
 
-        let is_disconnected = matches!(observed.server, PostgresState::Following { .. }) && !observed.connected;
-        if is_disconnected && awaits_rest_of_record(local, &primary) {
-            self.advance_primary(address).await?;
-        }
-
         Ok(if has_diverged(local, &primary) {
             WalCompatibility::Diverged
         } else if primary.next_segment_removed {
@@ -100,13 +95,6 @@ impl ReplicaServer {
         } else {
             WalCompatibility::Compatible
         })
-    }
-
-    /// Makes the primary start a new WAL segment. A switch has no effect without a new record.
-    async fn advance_primary(&self, address: &PostgresAddress) -> Result<(), ReplicaError> {
-        let session = self.connect_to_peer(address).await?;
-        let statements = "select pg_logical_emit_message(false, 'atoll', ''); select pg_switch_wal()";
-        Ok(session.run("switch to a new WAL segment", statements).await?)
     }
 
     /// Reads the newest timeline history file. Timeline 1 has none.
@@ -142,34 +130,46 @@ impl ReplicaServer {
         };
         Ok(options.connect(QUERY_TIMEOUT).await?)
     }
+}
 
-    async fn query_primary(&self, address: &PostgresAddress, from: Lsn) -> Result<PrimaryWal, ReplicaError> {
-        let session = self.connect_to_peer(address).await?;
+/// Reads the primary's position and history, for a standby that needs the WAL after `from`.
+pub(super) async fn query_primary(session: &PgSession, from: Lsn) -> Result<PrimaryWal, ReplicaError> {
+    let statement = format!("select {CURRENT_TIMELINE_SQL}, pg_current_wal_flush_lsn()");
+    let row = session.query_one("report its WAL position", &statement, &[]).await?;
+    let mut primary = PrimaryWal { timeline: row.get(0), lsn: row.get::<_, PgLsn>(1).into(), ..PrimaryWal::default() };
 
-        let statement = format!("select {CURRENT_TIMELINE_SQL}, pg_current_wal_flush_lsn()");
-        let row = session.query_one("report its WAL position", &statement, &[]).await?;
-        let mut primary =
-            PrimaryWal { timeline: row.get(0), lsn: row.get::<_, PgLsn>(1).into(), ..PrimaryWal::default() };
+    if primary.timeline > 1 {
+        primary.switch_points = parse_history(&fetch_history_file(session, primary.timeline).await?);
+    }
 
-        if primary.timeline > 1 {
-            let statement = "select convert_from(pg_read_binary_file(
-                                 'pg_wal/' || lpad(upper(to_hex($1::integer)), 8, '0') || '.history'), 'UTF8')";
-            let row = session.query_one("read its timeline history", statement, &[&primary.timeline]).await?;
-            primary.switch_points = parse_history(row.get(0));
-        }
+    let statement = "select generation, timeline from atoll.generation";
+    let rows = session.query("list its generation records", statement, &[]).await?;
+    primary.generations = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
 
-        let statement = "select generation, timeline from atoll.generation";
-        let rows = session.query("list its generation records", statement, &[]).await?;
-        primary.generations = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
-
-        // Skip the first 8 digits of a segment's name, which are the timeline ID.
-        let statement =
-            "select coalesce(substr(pg_walfile_name($1), 9) collate \"C\" < min(substr(name, 9) collate \"C\"), false)
+    // Skip the first 8 digits of a segment's name, which are the timeline ID.
+    let statement =
+        "select coalesce(substr(pg_walfile_name($1), 9) collate \"C\" < min(substr(name, 9) collate \"C\"), false)
                            from pg_ls_dir('pg_wal', true, false) as name where name ~ '^[0-9A-F]{24}$'";
-        let row = session.query_one("list its WAL segments", statement, &[&PgLsn::from(from.0)]).await?;
-        primary.next_segment_removed = row.get(0);
+    let row = session.query_one("list its WAL segments", statement, &[&PgLsn::from(from.0)]).await?;
+    primary.next_segment_removed = row.get(0);
 
-        Ok(primary)
+    Ok(primary)
+}
+
+/// Returns the content of one of the primary's timeline history files.
+pub(super) async fn fetch_history_file(session: &PgSession, timeline: i32) -> Result<String, ReplicaError> {
+    let statement = "select convert_from(pg_read_binary_file(
+                         'pg_wal/' || lpad(upper(to_hex($1::integer)), 8, '0') || '.history'), 'UTF8')";
+    let row = session.query_one("read its timeline history", statement, &[&timeline]).await?;
+    Ok(row.get(0))
+}
+
+impl PrimaryWal {
+    /// Returns the timeline of the primary's WAL after `lsn`, if `timeline` ends exactly there.
+    pub(super) fn timeline_forked_at(&self, timeline: i32, lsn: Lsn) -> Option<i32> {
+        let ancestor = self.switch_points.iter().find(|(later, end)| **later > timeline && **end > lsn);
+        let successor = ancestor.map_or(self.timeline, |(later, _)| *later);
+        (self.switch_points.get(&timeline) == Some(&lsn)).then_some(successor)
     }
 }
 
@@ -217,16 +217,6 @@ fn is_ahead(local: LocalWalEnd, primary: &PrimaryWal, is_same_primary: bool) -> 
 
     let is_beyond_end = timeline_end(local.timeline, primary).is_some_and(|end| local.lsn > end);
     shares_history(local, primary) && has_kept_its_wal && is_beyond_end
-}
-
-/// Returns true if a following standby requests WAL that a promoted primary has not written yet.
-///
-/// That happens if the old timeline ends with a partial record that crosses a segment boundary.
-/// PostgreSQL requests the next segment, and discards the record only after it has received that
-/// segment. `pg_rewind` does not help, because no complete record has diverged.
-fn awaits_rest_of_record(local: LocalWalEnd, primary: &PrimaryWal) -> bool {
-    let has_forked = local.last_generation.map_or(1, |(_, timeline)| timeline) < primary.timeline;
-    has_forked && local.lsn > Lsn(primary.lsn)
 }
 
 /// Returns the end of `timeline` on the primary, or `None` if the primary was never on it.

@@ -14,6 +14,7 @@ mod error;
 mod history;
 mod lineage;
 mod major_version;
+mod partial_record;
 mod resync;
 mod settings;
 mod status;
@@ -39,7 +40,7 @@ use crate::state::identity::WorkerIdentity;
 use atoll_common::fs::write_atomically_with;
 use atoll_common::{DnsCache, PostgresTls};
 use atoll_proto::internal::agent::{PostgresAddress, PostgresInfo};
-use atoll_proto::internal::replication::{FailoverTiming, ReplicaId, ReplicationState};
+use atoll_proto::internal::replication::{FailoverTiming, ReplicaId, ReplicationState, WalPosition};
 use atoll_proto::{Generation, WorkerId, error_chain};
 use postgres_protocol::escape::escape_literal;
 use postgres_protocol::password::scram_sha_256;
@@ -184,14 +185,22 @@ impl ReplicaServer {
         self.apply_config(&ReplicaConfig::Detached).await
     }
 
-    /// Starts streaming from `worker`.
+    /// Starts streaming from `worker`, or stops a server that must restart first. `position` is the end of
+    /// the detached server's WAL.
     pub async fn follow(
         &self,
         replica_id: ReplicaId,
+        position: Option<WalPosition>,
         worker: WorkerId,
         servers: &BTreeMap<WorkerId, PostgresAddress>,
     ) -> Result<(), ReplicaError> {
         let address = settings::address_of(servers, worker)?;
+        if let Some(position) = position
+            && self.skip_partial_record(position.lsn, address).await?
+        {
+            return Ok(());
+        }
+
         let ips = self.resolve(address).await;
         let conninfo = self.primary_conninfo(replica_id, address, &ips)?;
 
@@ -434,8 +443,12 @@ impl ReplicaServer {
     /// Atomically writes a file for the server. The server's account owns it from the start,
     /// because a concurrent base backup must be able to read every file.
     pub fn write_file(&self, path: PathBuf, text: &str) -> Result<(), ReplicaError> {
-        let set_owner = |path: &Path| self.account.as_ref().map_or(Ok(()), |account| account.chown(path));
+        let set_owner = |path: &Path| self.set_owner(path);
         Ok(write_atomically_with(&path, text.as_bytes(), 0o600, set_owner).map_err(data_files::file_error(&path))?)
+    }
+
+    fn set_owner(&self, path: &Path) -> std::io::Result<()> {
+        self.account.as_ref().map_or(Ok(()), |account| account.chown(path))
     }
 }
 
