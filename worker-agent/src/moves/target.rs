@@ -202,7 +202,9 @@ async fn check_takeover_is_replicated(executor: &MoveExecutor, session: &PgSessi
     } else if progress.flushed < listed {
         "start all standbys, or remove those that no longer stream from the primary from postgres.endpoints".to_owned()
     } else if progress.flushed < recorded {
-        "start all standbys, or run `delete from atoll.known_standbys` on the target if one no longer exists".to_owned()
+        "start all standbys. If one was removed, or has reconnected without a replication slot, then run \
+         `delete from atoll.known_standbys` on the target while all are connected"
+            .to_owned()
     } else {
         return Ok(());
     };

@@ -22,16 +22,14 @@ create table if not exists atoll.worker (
     uid text not null
 );
 create table if not exists atoll.known_standbys (
-    -- A failover exchanges the roles, and so the standbys' names.
+    -- A failover exchanges the roles, and so the standbys' slots.
     timeline text,
+    -- The replication slot, or else the connection.
+    standby text,
     application_name text,
-    -- The replication slot, or else the client's address. It is 'hidden' without pg_read_all_stats.
-    origin text,
-    -- The most connections that had this name and origin at once.
-    standby_count bigint not null,
-    primary key (timeline, application_name, origin)
+    primary key (timeline, standby)
 );
-comment on table atoll.known_standbys is 'moves wait for these standbys; delete all rows after removing one';
+comment on table atoll.known_standbys is 'moves wait for these standbys; delete the rows only while all are connected';
 -- Only the agent's role can read this table, which has the digests of API keys.
 create table if not exists atoll.catalog (
     only_row boolean primary key default true check (only_row),

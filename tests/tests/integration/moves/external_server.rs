@@ -119,6 +119,7 @@ async fn source_keeps_its_rows_until_a_standby_of_the_target_has_them() {
     client.get(&entry_path("c", "n", "k")).await.expect(200);
 
     standby.start();
+    confirm_standbys(&primary, 1).await;
     reshard::wait_until_done(&client, id).await;
     moves::wait_for_cleanup(&cluster, &client).await;
 
@@ -149,7 +150,7 @@ async fn move_finishes_once_the_record_of_a_removed_standby_is_deleted() {
 
     let id = moves::start(&client, 0, "g2").await;
     wait_for_reason(&client, id, "delete from atoll.known_standbys").await;
-    sql::rows(&primary.dsn("atoll"), "delete from atoll.known_standbys returning application_name").await;
+    confirm_standbys(&primary, 0).await;
 
     reshard::wait_until_done(&client, id).await;
     moves::wait_for_cleanup(&cluster, &client).await;
@@ -161,7 +162,7 @@ async fn move_finishes_once_the_record_of_a_removed_standby_is_deleted() {
     cluster.finish(&["the agent is not responding"]).await;
 }
 
-/// The other standby has the shard throughout, and neither has a replication slot.
+/// The other standby has the shard throughout. The lagging one has a slot, so its return ends the wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn source_keeps_its_rows_while_one_of_two_standbys_lacks_them() {
     let mut cluster = Cluster::start(ClusterOptions::new("move_two_standbys").workers(1).shards(1)).await;
@@ -169,7 +170,8 @@ async fn source_keeps_its_rows_while_one_of_two_standbys_lacks_them() {
     let (primary, agent_pid) = prepare_move_to_external_primary(&mut cluster).await;
 
     let current = primary.create_standby(&cluster, "current", cluster.first_port() + 202);
-    let lagging = primary.create_standby(&cluster, "lagging", cluster.first_port() + 203);
+    let with_slot = ["--create-slot", "--slot=lagging"];
+    let lagging = primary.create_standby_with(&cluster, "lagging", cluster.first_port() + 203, &with_slot);
     primary.wait_for("select count(*)::text from atoll.known_standbys", "2").await;
 
     let receiver = sql::rows(&lagging.dsn("atoll"), "select pid::text from pg_stat_wal_receiver").await;
@@ -179,7 +181,7 @@ async fn source_keeps_its_rows_while_one_of_two_standbys_lacks_them() {
     let id = moves::start(&client, 0, "g2").await;
     wait_for_reason(&client, id, "every standby of the target has the shard: check").await;
     lagging.kill().await;
-    wait_for_reason(&client, id, "atoll.known_standbys").await;
+    wait_for_reason(&client, id, "replication slot `lagging`").await;
 
     let retired_keys = format!("select key from retired_{id}_s0000_g1.c");
     assert_eq!(sql::rows(&cluster.layout().workers[0].dsn, &retired_keys).await, ["k"]);
@@ -196,7 +198,7 @@ async fn source_keeps_its_rows_while_one_of_two_standbys_lacks_them() {
     cluster.finish(&["the agent is not responding"]).await;
 }
 
-/// All 3 standbys have the default `application_name` and one address, and at most 2 were connected at once.
+/// All 3 standbys have one name and one address, and no slot. At most 2 were connected at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn source_keeps_its_rows_for_a_standby_that_shares_its_name() {
     let mut cluster = Cluster::start(ClusterOptions::new("move_same_name").workers(1).shards(1)).await;
@@ -209,15 +211,13 @@ async fn source_keeps_its_rows_for_a_standby_that_shares_its_name() {
     }
 
     let source = format!("--dbname={}", primary.dsn("postgres"));
-    let count_sql = "select coalesce(sum(standby_count), 0)::text from atoll.known_standbys
-                      where application_name = 'walreceiver'";
+    let count_sql = "select count(*)::text from atoll.known_standbys where application_name = 'walreceiver'";
     let current = primary.create_standby_with(&cluster, "current", cluster.first_port() + 202, &[&source]);
     let stopped = primary.create_standby_with(&cluster, "stopped", cluster.first_port() + 203, &[&source]);
     primary.wait_for(count_sql, "2").await;
     stopped.kill().await;
 
-    let with_slot = [source.as_str(), "--create-slot", "--slot=later"];
-    let later = primary.create_standby_with(&cluster, "later", cluster.first_port() + 204, &with_slot);
+    let later = primary.create_standby_with(&cluster, "later", cluster.first_port() + 204, &[&source]);
     primary.wait_for(count_sql, "3").await;
 
     let id = moves::start(&client, 0, "g2").await;
@@ -226,6 +226,7 @@ async fn source_keeps_its_rows_for_a_standby_that_shares_its_name() {
     assert_eq!(sql::rows(&cluster.layout().workers[0].dsn, &retired_keys).await, ["k"]);
 
     stopped.start();
+    confirm_standbys(&primary, 3).await;
     reshard::wait_until_done(&client, id).await;
     moves::wait_for_cleanup(&cluster, &client).await;
 
@@ -249,6 +250,12 @@ async fn prepare_move_to_external_primary(cluster: &mut Cluster) -> (ExternalPos
     wait_for_external_worker(&client).await;
 
     (primary, agent_pid)
+}
+
+/// Deletes the records of earlier connections once `count` standbys are connected, as the runbook advises.
+async fn confirm_standbys(primary: &ExternalPostgres, count: usize) {
+    primary.wait_for("select count(replay_lsn)::text from pg_stat_replication", &count.to_string()).await;
+    sql::rows(&primary.dsn("atoll"), "delete from atoll.known_standbys returning standby").await;
 }
 
 async fn wait_for_reason(client: &TestClient, id: u64, reason: &str) {

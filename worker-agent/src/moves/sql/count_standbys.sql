@@ -1,10 +1,6 @@
--- Returns the most standbys that any one primary has had.
-with names as (
-    -- A hidden standby is recorded again once the agent's user has pg_read_all_stats.
-    select timeline,
-           greatest(sum(standby_count) filter (where origin = 'hidden'),
-                    sum(standby_count) filter (where origin <> 'hidden')) as standby_count
-      from atoll.known_standbys
-     group by timeline, application_name
-)
-select sum(standby_count)::int8 from names group by timeline order by 1 desc limit 1
+-- Returns the number of standbys that this server may have.
+select greatest(
+    (select count(*) from atoll.known_standbys group by timeline order by 1 desc limit 1),
+    -- A standby may have been down since before a failover. One of the earlier standbys is now the primary.
+    (select count(distinct standby) - 1 from atoll.known_standbys),
+    0)

@@ -78,8 +78,11 @@ pub async fn record_connected(session: &PgSession) -> Result<(), PgError> {
     session.run("record a connected standby", include_str!("record_standby.sql")).await
 }
 
-/// Returns the most standbys that [`record_connected`] has found for any one primary.
+/// Returns an upper bound of the standbys that [`record_connected`] has found, including the connected ones.
 pub async fn count_recorded(session: &PgSession) -> Result<i64, PgError> {
-    let row = session.query_opt("count the known standbys", include_str!("count_standbys.sql"), &[]).await?;
-    Ok(row.map_or(0, |row| row.get(0)))
+    // A standby that has just connected must not count in place of a disconnected one.
+    record_connected(session).await?;
+
+    let row = session.query_one("count the known standbys", include_str!("count_standbys.sql"), &[]).await?;
+    Ok(row.get(0))
 }
