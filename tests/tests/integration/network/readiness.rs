@@ -48,6 +48,9 @@ fn coordinator_that_misses_a_move_or_a_switchover_is_not_ready() {
             let client = fixture.cluster.client_for(leader);
             let namespace = &fixture.namespaces["g1"];
 
+            // The leader accepts a move only once its own status poll shows the new primary's standbys.
+            standbys::wait_until_healthy(&client).await;
+
             for peer in peers_of(follower) {
                 fixture.network.cut(&coordinator_name(follower), &coordinator_name(peer));
             }
