@@ -323,14 +323,14 @@ async fn poll_loop(
 
         let current_routing = routing.borrow_and_update().clone();
         let previous_round = latest.read().expect(UNPOISONED).clone();
-        let polled_at = Some(Instant::now());
+        let polled_at = Instant::now();
         let agents = poll_agents(&client, &current_routing, &previous_round).await;
 
         for (group, position) in visible_positions(&agents, &current_routing) {
             freshness.record_visible_lsn(group, position);
         }
 
-        let round = PollRound { polled_at, ..PollRound::new(agents, &current_routing, &previous_round) };
+        let round = PollRound::new(polled_at, agents, &current_routing, &previous_round);
         *latest.write().expect(UNPOISONED) = Arc::new(round);
     }
 }
@@ -433,8 +433,10 @@ fn visible_positions(
     routing.catalog.groups.iter().filter_map(position).collect()
 }
 
-/// Updates [`PollRound::caught_up_at`] from the primaries that responded in this round.
+/// Updates [`PollRound::caught_up_at`] from the primaries that responded in this round. A response may
+/// have been delayed, so its ages count from `polled_at`, which precedes the request.
 fn caught_up_times(
+    polled_at: Instant,
     agents: &BTreeMap<WorkerId, AgentStatusEntry>,
     catalog: &Catalog,
     previous_round: &PollRound,
@@ -443,12 +445,12 @@ fn caught_up_times(
     times.retain(|worker, _| catalog.workers.contains_key(worker));
 
     for entry in catalog.groups.values().filter_map(|group| agents.get(&group.primary)) {
-        let AgentStatusEntry { status: Some(status), last_seen_at: Some(seen_at), error: None, .. } = entry else {
+        let AgentStatusEntry { status: Some(status), error: None, .. } = entry else {
             continue;
         };
 
         for (member, staleness) in status.member.iter().flat_map(staleness_bounds) {
-            match seen_at.checked_sub(staleness) {
+            match polled_at.checked_sub(staleness) {
                 Some(caught_up_at) => times.insert(member, caught_up_at),
                 None => times.remove(&member),
             };
@@ -470,9 +472,20 @@ impl PollRound {
         self.polled_at.is_some_and(|at| at.elapsed() < STALE_ROUND_THRESHOLD)
     }
 
-    fn new(agents: BTreeMap<WorkerId, AgentStatusEntry>, routing: &RoutingTable, previous_round: &Self) -> Self {
-        let caught_up_at = caught_up_times(&agents, &routing.catalog, previous_round);
-        let mut round = Self { agents, caught_up_at, catalog_version: Some(routing.version), ..Self::default() };
+    fn new(
+        polled_at: Instant,
+        agents: BTreeMap<WorkerId, AgentStatusEntry>,
+        routing: &RoutingTable,
+        previous_round: &Self,
+    ) -> Self {
+        let caught_up_at = caught_up_times(polled_at, &agents, &routing.catalog, previous_round);
+        let mut round = Self {
+            polled_at: Some(polled_at),
+            agents,
+            caught_up_at,
+            catalog_version: Some(routing.version),
+            ..Self::default()
+        };
 
         for group in routing.catalog.groups.values() {
             let Some(status) = round.agents.get(&group.primary).and_then(|entry| entry.status.clone()) else {

@@ -82,7 +82,12 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
 }
 
 fn cache(agents: BTreeMap<WorkerId, AgentStatusEntry>) -> AgentStatusCache {
-    let latest = Arc::new(RwLock::new(Arc::new(PollRound::new(agents, &routing_table(), &PollRound::default()))));
+    let latest = Arc::new(RwLock::new(Arc::new(PollRound::new(
+        Instant::now(),
+        agents,
+        &routing_table(),
+        &PollRound::default(),
+    ))));
     AgentStatusCache {
         latest,
         started_at: Instant::now(),
@@ -116,26 +121,26 @@ async fn reference_collection_size_comes_from_first_group() {
 #[test]
 fn shard_keeps_previous_stats_until_its_owner_reports() {
     let agents = BTreeMap::from([(WORKERS[0], entry(5_000, Some(1), true)), (WORKERS[1], entry(7, None, true))]);
-    let before = PollRound::new(agents.clone(), &routing_table(), &PollRound::default());
+    let before = PollRound::new(Instant::now(), agents.clone(), &routing_table(), &PollRound::default());
     let mut without_status = agents;
     without_status.insert(WORKERS[0], AgentStatusEntry { status: None, ..entry(0, None, true) });
-    let after = PollRound::new(without_status, &routing_table(), &before);
+    let after = PollRound::new(Instant::now(), without_status, &routing_table(), &before);
     assert_eq!(after.tables.len(), 4);
     assert!(after.tables.iter().all(|(key, table)| table.rows == before.tables[key].rows));
     let empty_routing = RoutingTable::new(Arc::new(Catalog::default()), None);
-    assert!(PollRound::new(BTreeMap::new(), &empty_routing, &before).tables.is_empty());
+    assert!(PollRound::new(Instant::now(), BTreeMap::new(), &empty_routing, &before).tables.is_empty());
 }
 
 #[test]
 fn resharded_shard_has_no_stats_until_its_new_schema_is_counted() {
     let agents = BTreeMap::from(WORKERS.map(|worker| (worker, entry(5_000, Some(1), true))));
-    let before = PollRound::new(agents.clone(), &routing_table(), &PollRound::default());
+    let before = PollRound::new(Instant::now(), agents.clone(), &routing_table(), &PollRound::default());
     let (mut catalog, shard) = (Catalog::clone(&routing_table().catalog), ShardId(0));
     catalog.version.0 += 1;
     catalog.placements.get_mut(&shard).unwrap().generation.0 += 2;
     let resharded = ReshardedShard { range: catalog.shard_range(shard), changed_at: catalog.version };
     catalog.layout.resharded.insert(shard, resharded);
-    let after = PollRound::new(agents, &RoutingTable::new(Arc::new(catalog), None), &before);
+    let after = PollRound::new(Instant::now(), agents, &RoutingTable::new(Arc::new(catalog), None), &before);
     assert_eq!(after.tables.keys().map(|(shard, _)| shard.unwrap().0).collect::<Vec<_>>(), [1, 2, 3]);
 }
 
@@ -243,7 +248,10 @@ fn primary(age_ms: u64) -> AgentStatusEntry {
     let position = LogPosition { generation: Generation(1), lsn: Lsn(9) };
     let report =
         MemberReport { age_ms, ..MemberReport::new(replica, Generation(1), PostgresState::Primary, Some(position)) };
-    let member = Some(MemberStatus { report, lags: BTreeMap::from([(WORKERS[1], ReplayLag { bytes: 7, ms: 5_000 })]) });
+    let member = Some(MemberStatus {
+        report,
+        lags: BTreeMap::from([(WORKERS[1], ReplayLag { bytes: 7, ms: 5_000, staleness_ms: Some(5_000) })]),
+    });
     let base = entry(0, None, true);
     let status = base.status.map(|status| AgentStatus { member, ..(*status).clone() }.into());
     AgentStatusEntry { status, ..base }
@@ -283,7 +291,8 @@ async fn standby_staleness_grows_until_the_primary_reports_again() {
     let cache = cache(BTreeMap::new());
     let is_stale = |max_seconds| cache.is_standby_stale(WORKERS[1], Duration::from_secs(max_seconds));
     let poll = |entry| {
-        let round = PollRound::new(BTreeMap::from([(WORKERS[0], entry)]), &routing_table(), &cache.round());
+        let round =
+            PollRound::new(Instant::now(), BTreeMap::from([(WORKERS[0], entry)]), &routing_table(), &cache.round());
         *cache.latest.write().unwrap() = Arc::new(round);
     };
     assert!(is_stale(u64::MAX), "no primary has reported the standby");
@@ -304,6 +313,16 @@ async fn standby_staleness_grows_until_the_primary_reports_again() {
 
     poll(primary(0));
     assert!(!is_stale(5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn delay_of_a_status_adds_to_the_standby_staleness() {
+    let polled_at = Instant::now();
+    tokio::time::advance(POLL_TIMEOUT).await;
+
+    let agents = BTreeMap::from([(WORKERS[0], primary(0))]);
+    let round = PollRound::new(polled_at, agents, &routing_table(), &PollRound::default());
+    assert_eq!(round.caught_up_at[&WORKERS[1]].elapsed(), Duration::from_secs(5) + POLL_TIMEOUT);
 }
 
 #[tokio::test]

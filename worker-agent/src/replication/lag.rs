@@ -2,7 +2,8 @@
 //!
 //! PostgreSQL's `replay_lag` holds the last measurement, so it stays small while a standby is
 //! stalled. The agent instead samples the primary's LSN over time, and reports the age of the
-//! oldest sample that the standby has not replayed.
+//! oldest sample that the standby has not replayed. A staleness bound needs the opposite rounding:
+//! the age of the newest sample that the standby has replayed.
 
 use atoll_proto::internal::replication::{ReplayLag, ReplicaId};
 use atoll_proto::{Lsn, WorkerId};
@@ -22,16 +23,19 @@ pub(super) struct LagTracker {
     samples: VecDeque<(Instant, Lsn)>,
     /// Each standby's last known replay LSN, which is retained after it disconnects.
     replayed: BTreeMap<ReplicaId, Lsn>,
+    /// The last observation in which each standby had replayed everything. An idle primary adds no samples.
+    caught_up: BTreeMap<WorkerId, (Instant, Lsn)>,
 }
 
 impl Default for LagTracker {
     fn default() -> Self {
-        Self { primary_lsn: Lsn(0), samples: VecDeque::new(), replayed: BTreeMap::new() }
+        Self { primary_lsn: Lsn(0), samples: VecDeque::new(), replayed: BTreeMap::new(), caught_up: BTreeMap::new() }
     }
 }
 
 impl LagTracker {
-    /// Records the primary's LSN and the replay LSN of each connected standby.
+    /// Records the primary's LSN and the replay LSN of each connected standby. `at` must precede the query
+    /// that read them.
     pub(super) fn record(&mut self, at: Instant, primary_lsn: Lsn, replayed: impl Iterator<Item = (ReplicaId, Lsn)>) {
         self.primary_lsn = primary_lsn;
 
@@ -50,6 +54,10 @@ impl LagTracker {
             self.replayed.retain(|other, _| other.worker != id.worker || *other == id);
             self.replayed.insert(id, lsn);
         }
+
+        for (id, _) in self.replayed.iter().filter(|(_, lsn)| **lsn >= primary_lsn) {
+            self.caught_up.insert(id.worker, (at, primary_lsn));
+        }
     }
 
     /// Returns each standby's lag as of `now`.
@@ -59,18 +67,21 @@ impl LagTracker {
             "a worker has one replica"
         );
 
-        self.replayed.iter().map(|(id, replayed)| (id.worker, self.lag(*replayed, now))).collect()
+        self.replayed.iter().map(|(id, replayed)| (id.worker, self.lag(id.worker, *replayed, now))).collect()
     }
 
-    fn lag(&self, replayed: Lsn, now: Instant) -> ReplayLag {
+    fn lag(&self, standby: WorkerId, replayed: Lsn, now: Instant) -> ReplayLag {
         let bytes = self.primary_lsn.0.saturating_sub(replayed.0);
+        let age_ms = |(at, _): &(Instant, Lsn)| now.saturating_duration_since(*at).as_millis() as u64;
 
         // Find the first sample beyond the standby's position. WAL written after the last sample
         // counts as no time lag.
         let next = self.samples.partition_point(|(_, lsn)| *lsn <= replayed);
-        let age = self.samples.get(next).map_or(Duration::ZERO, |(at, _)| now.saturating_duration_since(*at));
+        let ms = self.samples.get(next).map_or(0, age_ms);
 
-        ReplayLag { bytes, ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX) }
+        let replayed_sample = self.samples.range(..next).next_back();
+        let caught_up = self.caught_up.get(&standby).filter(|(_, lsn)| *lsn <= replayed);
+        ReplayLag { bytes, ms, staleness_ms: replayed_sample.max(caught_up).map(age_ms) }
     }
 }
 
@@ -83,8 +94,8 @@ mod tests {
         ReplicaId { worker: WorkerId(worker), incarnation: Incarnation(incarnation) }
     }
 
-    fn lag(bytes: u64, ms: u64) -> ReplayLag {
-        ReplayLag { bytes, ms }
+    fn lag(bytes: u64, ms: u64, staleness_ms: u64) -> ReplayLag {
+        ReplayLag { bytes, ms, staleness_ms: Some(staleness_ms) }
     }
 
     /// Simulates WAL that grows by 100 bytes per second and is observed every 100 ms. The standby
@@ -106,7 +117,10 @@ mod tests {
     fn caught_up_standby_has_no_lag() {
         let start = Instant::now();
         let tracker = simulate(start, 10, Lsn(9_999));
-        assert_eq!(tracker.lags_at(start + Duration::from_secs(100)), BTreeMap::from([(WorkerId(2), lag(0, 0))]));
+        assert_eq!(
+            tracker.lags_at(start + Duration::from_secs(100)),
+            BTreeMap::from([(WorkerId(2), lag(0, 0, 90_000))])
+        );
     }
 
     #[test]
@@ -114,10 +128,10 @@ mod tests {
         let start = Instant::now();
         let tracker = simulate(start, 10, Lsn(1_200));
         // The primary reached LSN 1,200 at 2 s, and the next sample was taken at 2.5 s.
-        assert_eq!(tracker.lags_at(start + Duration::from_secs(10))[&WorkerId(2)], lag(800, 7_500));
+        assert_eq!(tracker.lags_at(start + Duration::from_secs(10))[&WorkerId(2)], lag(800, 7_500, 8_000));
         assert_eq!(
             tracker.lags_at(start + Duration::from_secs(30))[&WorkerId(2)],
-            lag(800, 27_500),
+            lag(800, 27_500, 28_000),
             "the lag grows even without writes"
         );
     }
@@ -127,9 +141,38 @@ mod tests {
         let start = Instant::now();
         let mut tracker = simulate(start, 2, Lsn(1_200));
         tracker.record(start + Duration::from_secs(4), Lsn(1_500), [].into_iter());
-        assert_eq!(tracker.lags_at(start + Duration::from_secs(5))[&WorkerId(2)], lag(300, 1_000));
+        assert_eq!(tracker.lags_at(start + Duration::from_secs(5))[&WorkerId(2)], lag(300, 1_000, 3_000));
         tracker.record(start + Duration::from_secs(5), Lsn(1_500), [(replica(2, 2), Lsn(1_500))].into_iter());
-        assert_eq!(tracker.lags_at(start + Duration::from_secs(5)), BTreeMap::from([(WorkerId(2), lag(0, 0))]));
+        assert_eq!(tracker.lags_at(start + Duration::from_secs(5)), BTreeMap::from([(WorkerId(2), lag(0, 0, 0))]));
+    }
+
+    #[test]
+    fn staleness_covers_every_write_that_a_standby_lacks() {
+        let start = Instant::now();
+        for stopped_ms in (0..2_000).step_by(10) {
+            let tracker = simulate(start, 10, Lsn(1_000 + stopped_ms / 10));
+            let lag = tracker.lags_at(start + Duration::from_secs(10))[&WorkerId(2)];
+
+            let true_ms = 10_000 - stopped_ms;
+            assert!(lag.staleness_ms.is_some_and(|ms| (true_ms..true_ms + 100).contains(&ms)), "{stopped_ms}: {lag:?}");
+        }
+    }
+
+    #[test]
+    fn staleness_is_unknown_until_the_standby_reaches_a_sample() {
+        let start = Instant::now();
+        let mut tracker = LagTracker::default();
+        let mut observe = |second, primary_lsn, replayed| {
+            let at = start + Duration::from_secs(second);
+            tracker.record(at, Lsn(primary_lsn), [(replica(2, 1), Lsn(replayed))].into_iter());
+            tracker.lags_at(at)[&WorkerId(2)].staleness_ms
+        };
+
+        assert_eq!(observe(0, 100, 10), None, "the lag began before the agent started");
+        assert_eq!(observe(1, 200, 150), Some(1_000));
+        assert_eq!(observe(60, 200, 200), Some(0));
+        assert_eq!(observe(61, 300, 200), Some(1_000), "the primary's idle time does not count");
+        assert_eq!(observe(62, 300, 10), None, "a restarted standby replays its WAL again");
     }
 
     #[test]
@@ -138,6 +181,6 @@ mod tests {
         let tracker = simulate(start, 4_000, Lsn(0));
         assert_eq!(tracker.samples.len(), MAX_SAMPLES);
         let hour = tracker.lags_at(start + Duration::from_secs(4_000))[&WorkerId(2)];
-        assert_eq!(hour, lag(401_000, 3_599_500));
+        assert_eq!(hour, ReplayLag { bytes: 401_000, ms: 3_599_500, staleness_ms: None });
     }
 }

@@ -180,9 +180,9 @@ impl GroupMember {
         Some(MemberStatus { report, lags })
     }
 
-    /// Updates the standbys' lags from a new observation, or clears them if the server is not a
-    /// primary.
-    pub(super) fn update_lags(&self, observed: Option<&ServerObservation>) {
+    /// Updates the standbys' lags from an observation that began at `started_at`, or clears them if the
+    /// server is not a primary.
+    pub(super) fn update_lags(&self, started_at: Instant, observed: Option<&ServerObservation>) {
         let mut lags = self.lags.lock();
         let primary = observed.filter(|observed| observed.server == PostgresState::Primary);
         let Some(ServerObservation { position: Some(position), streaming, .. }) = primary else {
@@ -191,7 +191,7 @@ impl GroupMember {
         };
 
         let replayed = streaming.iter().map(|(replica_id, progress)| (*replica_id, progress.replayed));
-        lags.record(Instant::now(), position.lsn, replayed);
+        lags.record(started_at, position.lsn, replayed);
     }
 
     pub(super) fn is_shutting_down(&self) -> bool {

@@ -31,7 +31,10 @@ fn follower(worker: u64) -> MemberStatus {
 fn primary(lags: &[(u64, u64)]) -> MemberStatus {
     let mut primary = status(1, PostgresState::Primary, 99);
     primary.report.streaming = lags.iter().map(|(worker, _)| replica(*worker)).collect();
-    primary.lags = lags.iter().map(|(worker, bytes)| (WorkerId(*worker), ReplayLag { bytes: *bytes, ms: 0 })).collect();
+    primary.lags = lags
+        .iter()
+        .map(|(worker, bytes)| (WorkerId(*worker), ReplayLag { bytes: *bytes, ..ReplayLag::default() }))
+        .collect();
     primary
 }
 

@@ -15,10 +15,12 @@ pub struct MemberStatus {
 }
 
 /// The part of the primary's WAL that a standby has not replayed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayLag {
     pub bytes: u64,
-    /// The age of the oldest unreplayed WAL. This is a lower bound if the lag is longer than the
-    /// agent's history of LSNs.
+    /// The age of the oldest unreplayed WAL. This is a lower bound, because the agent only samples the LSN.
     pub ms: u64,
+    /// An upper bound: the standby has replayed all WAL that is older than this. `None` if it has not
+    /// reached the agent's oldest sample.
+    pub staleness_ms: Option<u64>,
 }

@@ -190,10 +190,12 @@ impl ControlLoop<'_> {
         };
 
         let restored = nonce_error.is_none() && persisted.is_restored(replica_id.worker, nonce);
+        let started_at = Instant::now();
         let observed = match persisted.unusable {
             Some(method) => Err(PostgresState::Unusable { can_rewind: method == RepairMethod::Rewind }),
             None => Ok(self.observe_or_stop(state, replica_id, restored).await?),
         };
+        self.member.update_lags(started_at, observed.as_ref().ok());
 
         let is_running =
             !matches!(observed, Err(_) | Ok(ServerObservation { server: PostgresState::Stopped { .. }, .. }));
@@ -388,7 +390,6 @@ impl ControlLoop<'_> {
             "a standby is caught up only relative to the barrier of the current set"
         );
 
-        self.member.update_lags(observed);
         self.member.cache_report(state, report);
     }
 

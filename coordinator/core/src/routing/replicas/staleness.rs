@@ -22,7 +22,9 @@ pub fn staleness_bounds(primary: &MemberStatus) -> BTreeMap<WorkerId, Duration> 
 
     // Even a standby that was caught up when sampled may be missing later writes.
     for (standby, lag) in &primary.lags {
-        bounds.insert(*standby, report_age.max(Duration::from_millis(lag.ms)));
+        if let Some(staleness_ms) = lag.staleness_ms {
+            bounds.insert(*standby, report_age.max(Duration::from_millis(staleness_ms)));
+        }
     }
 
     bounds
@@ -39,7 +41,10 @@ mod tests {
         let replica = ReplicaId { worker: WorkerId(1), incarnation: Incarnation(1) };
         let report =
             MemberReport { age_ms: 200, ..MemberReport::new(replica, Generation(1), PostgresState::Primary, None) };
-        MemberStatus { report, lags: BTreeMap::from([(standby, ReplayLag { bytes: 0, ms })]) }
+        MemberStatus {
+            report,
+            lags: BTreeMap::from([(standby, ReplayLag { bytes: 0, ms: 0, staleness_ms: Some(ms) })]),
+        }
     }
 
     #[test]
@@ -54,6 +59,7 @@ mod tests {
     #[test]
     fn only_a_primary_and_its_known_standbys_have_bounds() {
         let mut status = primary(WorkerId(2), 0);
+        status.lags.insert(WorkerId(3), ReplayLag { bytes: 1, ms: 0, staleness_ms: None });
         assert_eq!(Vec::from_iter(staleness_bounds(&status).into_keys()), [WorkerId(1), WorkerId(2)]);
 
         status.report.server = PostgresState::Detached;

@@ -180,8 +180,7 @@ pub(crate) fn group_info(app: &AppState, routing: &RoutingTable, id: GroupId, gr
     let member = |member: &WorkerId| {
         let member_status = app.status_cache.status(*member).and_then(|status| status.member.clone());
         // Lag is measured against the primary, so the primary's own lag is zero.
-        let lag =
-            if *member == group.primary { Some(ReplayLag { bytes: 0, ms: 0 }) } else { lags.get(member).copied() };
+        let lag = if *member == group.primary { Some(ReplayLag::default()) } else { lags.get(member).copied() };
         let position = member_status.as_ref().and_then(|member_status| member_status.report.position);
 
         MemberInfo {
