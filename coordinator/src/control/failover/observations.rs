@@ -304,7 +304,11 @@ impl GroupObserver {
     /// Returns the number of reporting standbys that the primary does not list as streaming, and
     /// the total number of reporting standbys.
     fn count_standbys(&self, state: &ReplicationState, now: Instant) -> (u32, u32) {
+        // A new primary's agent does not refresh its report while it applies the synchronous set. That
+        // report predates the standbys' connections, so it is no evidence of a failure.
         let primary = self.reports.get(&state.primary.worker);
+        let primary = primary.filter(|latest| latest.report.synchronous_set_version.is_some());
+
         let following = PostgresState::Following { worker: state.primary.worker };
         let is_reporting = |latest: &&TimedReport| {
             latest.report.server == following

@@ -111,6 +111,22 @@ fn primary_without_any_report_is_suspected_after_the_threshold() {
 }
 
 #[test]
+fn standbys_that_a_new_primary_has_not_seen_do_not_corroborate_its_failure() {
+    let suspicion = |synchronous_set_version, ms| {
+        let mut leader = TestLeader::new();
+        leader.receive(0, MemberReport { synchronous_set_version, ..member_report(1, PostgresState::Primary, &[]) });
+        leader.observe_until(0, 1_000);
+        leader.receive(1_000, standby_report(2));
+
+        detect_failure(&leader.observe_until(1_000, ms).evidence, FailoverTiming::DEFAULT)
+    };
+
+    assert_eq!(suspicion(None, 2_900), None);
+    assert_eq!(suspicion(None, 3_000), Some(SuspicionReason::Unresponsive));
+    assert_eq!(suspicion(Some(CatalogVersion(5)), 1_500), Some(SuspicionReason::Corroborated));
+}
+
+#[test]
 fn leader_stall_does_not_count_against_the_primary() {
     let mut leader = TestLeader::new();
     leader.receive(0, member_report(1, PostgresState::Primary, &[2, 3]));
