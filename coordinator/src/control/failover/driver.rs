@@ -16,7 +16,7 @@ use crate::agents::relay::relays;
 use atoll_common::http::client::CallError;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Group};
-use atoll_core::failover::{FailoverStep, ReplicationChange, next_step};
+use atoll_core::failover::{FailoverStep, GroupObservations, ReplicationChange, detect_failure, next_step};
 use atoll_proto::internal::replication::{
     GroupPhase, MemberReport, ReplicaId, ReplicationState, STATE_UPDATE_INTERVAL, StateUpdate,
 };
@@ -107,7 +107,7 @@ pub(super) async fn drive(node: CatalogNode, agents: AgentClient, id: GroupId, n
         driver.observe(group, state);
         let next_update_at = driver.send_updates(&catalog, state);
         let next_probe_at = driver.probe_primary(&catalog, state);
-        driver.propose_next(&catalog, state);
+        driver.propose_next(&catalog, group, state);
 
         let wake_at = next_probe_at.unwrap_or(next_update_at).min(next_update_at);
         tokio::select! {
@@ -216,7 +216,7 @@ impl GroupDriver {
         Some(self.next_probe_at)
     }
 
-    fn propose_next(&mut self, catalog: &Catalog, state: &ReplicationState) {
+    fn propose_next(&mut self, catalog: &Catalog, group: &Group, state: &ReplicationState) {
         let now = Instant::now();
         if self.proposing || now < self.next_proposal_at || !self.node.is_confirmed_leader() {
             return;
@@ -224,6 +224,9 @@ impl GroupDriver {
 
         let observed = self.observer.observations(state, now);
         let FailoverStep::Propose(mut change) = next_step(state, &observed) else { return };
+        if let (GroupPhase::Steady, ReplicationChange::Fence { .. }) = (state.phase, &change) {
+            log_suspicion(group, state, &observed);
+        }
         if let ReplicationChange::SetInSync { .. } = change {
             change = verification::fence_instead_of_join(&self.node, catalog, state, &observed).unwrap_or(change);
         }
@@ -310,4 +313,19 @@ impl GroupDriver {
 
         self.next_proposal_at = Instant::now() + PROPOSE_RETRY_DELAY;
     }
+}
+
+/// Logs why the leader proposes to fence the primary of a steady group.
+fn log_suspicion(group: &Group, state: &ReplicationState, observed: &GroupObservations) {
+    // The only other cause of a fence is a running primary that its standbys cannot reach.
+    let suspicion = detect_failure(&observed.evidence, observed.timing);
+    let reason = suspicion.map_or_else(|| "Isolated".to_owned(), |reason| format!("{reason:?}"));
+
+    tracing::info!(
+        group = %group.name,
+        primary = %state.primary.worker,
+        %reason,
+        evidence = ?observed.evidence,
+        "proposing a failover"
+    );
 }
