@@ -106,8 +106,74 @@ pub(crate) fn remove_file(path: &Path) -> Result<(), InitError> {
     }
 }
 
+/// Makes a data directory durable with `syncfs`, like `--sync-method=syncfs` of PostgreSQL 17's tools.
+///
+/// By default, the tools call `fsync` for each file, even an unchanged one. That takes seconds for the
+/// thousands of files of a worker, and a group's writes may be waiting for the repaired replica.
+pub(crate) async fn sync_data_dir(data_dir: &Path) -> Result<(), InitError> {
+    for directory in storage_directories(data_dir)? {
+        let path = directory.clone();
+        let joined = tokio::task::spawn_blocking(move || sync_file_system(&path)).await;
+
+        let synced = joined.unwrap_or_else(|error| Err(io::Error::other(error)));
+        synced.map_err(file_error(&directory))?;
+    }
+
+    Ok(())
+}
+
+/// Returns the data directory and its parts that can be on other file systems.
+fn storage_directories(data_dir: &Path) -> Result<Vec<PathBuf>, InitError> {
+    let mut directories = vec![data_dir.to_owned(), data_dir.join("pg_wal")];
+
+    let tablespaces = data_dir.join("pg_tblspc");
+    for entry in std::fs::read_dir(&tablespaces).map_err(file_error(&tablespaces))? {
+        let path = entry.map_err(file_error(&tablespaces))?.path();
+        if !path.is_file() {
+            directories.push(path);
+        }
+    }
+
+    Ok(directories)
+}
+
+fn sync_file_system(directory: &Path) -> io::Result<()> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let descriptor = rustix::fs::open(directory, flags, Mode::empty())?;
+
+    Ok(rustix::fs::syncfs(descriptor)?)
+}
+
 /// Returns a `map_err` closure that attaches `path` to an I/O error.
 pub(crate) fn file_error(path: &Path) -> impl FnOnce(io::Error) -> InitError {
     let path = path.to_owned();
     move |source| InitError::File { path, source }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use std::os::unix::fs::symlink;
+
+    #[tokio::test]
+    async fn sync_fails_until_the_wal_and_every_tablespace_are_reachable() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let volumes = tempfile::tempdir().unwrap();
+        std::fs::create_dir(data_dir.path().join("pg_tblspc")).unwrap();
+        std::fs::write(data_dir.path().join("pg_tblspc/notes.txt"), "").unwrap();
+
+        for (link, volume) in [("pg_wal", "wal"), ("pg_tblspc/16384", "tables")] {
+            let link = data_dir.path().join(link);
+            let volume = volumes.path().join(volume);
+            symlink(&volume, &link).unwrap();
+
+            let error = sync_data_dir(data_dir.path()).await.unwrap_err();
+            assert!(matches!(&error, InitError::File { path, .. } if *path == link), "{error:?}");
+
+            std::fs::create_dir(&volume).unwrap();
+            sync_data_dir(data_dir.path()).await.unwrap();
+        }
+    }
 }

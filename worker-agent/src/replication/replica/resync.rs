@@ -79,6 +79,7 @@ impl ReplicaServer {
         let arguments = [
             OsStr::new("--target-pgdata"),
             self.layout.data_dir().as_os_str(),
+            OsStr::new("--no-sync"),
             OsStr::new("--source-server"),
             OsStr::new(&source),
         ];
@@ -86,6 +87,7 @@ impl ReplicaServer {
         if stderr.contains(NO_REWIND_MESSAGE) {
             return Err(ReplicaError::ToolFailed { program: "pg_rewind", stderr });
         }
+        data_files::sync_data_dir(self.layout.data_dir()).await?;
 
         let timed_out = |_| ReplicaError::NotReady("the rewound server did not reach a consistent state in time");
         timeout(REWIND_RECOVERY_TIMEOUT, self.start_and_recover(replica_id, from, address)).await.map_err(timed_out)?
@@ -139,10 +141,12 @@ impl ReplicaServer {
             backup_dir.as_os_str(),
             OsStr::new("--wal-method=stream"),
             OsStr::new("--checkpoint=fast"),
+            OsStr::new("--no-sync"),
             OsStr::new("--dbname"),
             OsStr::new(&source),
         ];
         self.run_tool("pg_basebackup", &arguments).await?;
+        data_files::sync_data_dir(&backup_dir).await?;
 
         if data_dir.exists() {
             std::fs::rename(data_dir, staging_dir.join("old")).map_err(data_files::file_error(data_dir))?;

@@ -131,6 +131,7 @@ impl ServerSettings {
              random_page_cost = 1.1\n\
              jit = off\n\
              fsync = {fsync}\n\
+             recovery_init_sync_method = syncfs\n\
              full_page_writes = on\n\
              wal_level = replica\n\
              {wal_limits}\
