@@ -4,10 +4,11 @@
 //! `pg_rewind` copies it. The file is written here, and removed whenever the server is configured as
 //! a standby. A candidate that is promoted but not activated therefore archives nothing.
 
-use super::wal::{ArchiveQueue, WalSegment, history_file_name, inherited_segments};
+use super::wal::{ArchiveQueue, history_file_name, inherited_segments};
 use super::{ArchiveError, Archiver, STATEMENT_TIMEOUT, gap, sql};
 use crate::postgres::applied_version::wait_for_standbys;
 use crate::postgres::session::PgSession;
+use crate::postgres::wal_segment::WalSegment;
 use crate::server::data_files::file_error;
 use crate::server::pgbackrest::shell_word;
 use crate::server::settings::conf::quote_conf_value;

@@ -4,9 +4,9 @@
 //! deletes the expired backups and WAL after each backup that has no corrupt pages.
 
 use super::state::BackupKind;
-use super::wal::WalSegment;
 use super::{ArchiveError, Archiver, gap};
 use crate::config::archive::ArchiveSection;
+use crate::postgres::wal_segment::WalSegment;
 use crate::server::pgbackrest::{RESTORE_POINT_ANNOTATION_PREFIX, StanzaInfo};
 use atoll_common::backoff::Backoff;
 use atoll_common::{FailureStreak, log_failure};

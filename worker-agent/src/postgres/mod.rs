@@ -15,5 +15,6 @@ mod permanent;
 pub mod quoting;
 pub mod session;
 pub mod wal_position;
+pub(crate) mod wal_segment;
 
 pub(crate) use tokio_postgres::{Row, RowStream, Statement, types};

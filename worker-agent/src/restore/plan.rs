@@ -4,14 +4,13 @@
 //! would otherwise replace a missing segment with the parent timeline's, which has another history.
 
 use super::RestoreError;
+use crate::postgres::wal_segment::SEGMENT_BYTES;
 use atoll_proto::Lsn;
 use atoll_proto::internal::restore::{RecoveryJob, RecoveryTarget};
 use jiff::{SignedDuration, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// The default of `initdb`, which creates every managed server.
-const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 /// The last 8 digits of a segment's name count up to this number.
 const SEGMENTS_PER_LOG: u64 = (1 << 32) / SEGMENT_BYTES;
 

@@ -12,6 +12,7 @@
 
 use super::error::ReplicaError;
 use super::{ReplicaServer, history};
+use crate::postgres::wal_segment::SEGMENT_BYTES;
 use crate::server::data_files::file_error;
 use atoll_common::fs::StagedFile;
 use atoll_proto::Lsn;
@@ -26,7 +27,6 @@ use tokio::time::timeout;
 
 /// Timeout for querying the primary. Short, because the member's report is not refreshed meanwhile.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
-const SEGMENT_BYTES: u64 = 16 << 20;
 const PAGE_BYTES: u64 = 8 << 10;
 /// The offset of `xlp_pageaddr`, the page's own LSN, in PostgreSQL's `XLogPageHeaderData`.
 const PAGE_ADDRESS_OFFSET: u64 = 8;

@@ -6,12 +6,11 @@
 use super::StanzaInfo;
 use super::error::PgBackRestError;
 use super::info::BackupExtent;
+use crate::postgres::wal_segment::SEGMENT_BYTES;
 use atoll_proto::Lsn;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// `initdb`'s default, which the agent never changes.
-const SEGMENT_BYTES: u64 = 16 << 20;
 const MANIFEST_FILE: &str = "backup.manifest";
 
 /// The files of one stanza.
