@@ -17,11 +17,12 @@ use crate::config::secret::Secret;
 use crate::postgres::connect::ConnectOptions;
 use crate::postgres::session::PgSession;
 use crate::postgres::types::PgLsn;
+use crate::postgres::wal_segment::{SEGMENT_BYTES, WalSegment};
 use crate::server::data_files;
 use atoll_proto::Lsn;
 use atoll_proto::internal::agent::PostgresAddress;
 use atoll_proto::internal::replication::WalCompatibility;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,8 +53,8 @@ pub(super) struct PrimaryWal {
     switch_points: BTreeMap<i32, Lsn>,
     /// The timeline of each generation, from `atoll.generation`.
     generations: BTreeMap<i64, i32>,
-    /// True if the primary has removed the WAL segment that the standby needs next.
-    next_segment_removed: bool,
+    /// The number of the oldest WAL segment after which the primary lacks none.
+    oldest_segment: u64,
 }
 
 impl ReplicaServer {
@@ -78,7 +79,7 @@ impl ReplicaServer {
         let last_generation = observed.timeline.map(|timeline| (generation, timeline));
         let history = self.read_history()?;
         let session = self.connect_to_peer(address).await?;
-        let primary = query_primary(&session, position.lsn).await?;
+        let primary = query_primary(&session).await?;
 
         let recorded_timeline = last_generation.map_or(1, |(_, timeline)| timeline);
         let timeline = history.timeline_at(position.lsn, &primary).max(recorded_timeline);
@@ -88,10 +89,11 @@ impl ReplicaServer {
             return Ok(WalCompatibility::Ahead);
         }
 
-        Ok(if has_diverged(local, &primary) {
-            WalCompatibility::Diverged
-        } else if primary.next_segment_removed {
+        // A rewind cannot help after the removal, because it needs the primary's WAL from the fork on.
+        Ok(if is_wal_removed(local, &primary) {
             WalCompatibility::WalRemoved
+        } else if has_diverged(local, &primary) {
+            WalCompatibility::Diverged
         } else {
             WalCompatibility::Compatible
         })
@@ -132,8 +134,8 @@ impl ReplicaServer {
     }
 }
 
-/// Reads the primary's position and history, for a standby that needs the WAL after `from`.
-pub(super) async fn query_primary(session: &PgSession, from: Lsn) -> Result<PrimaryWal, ReplicaError> {
+/// Reads the primary's position and history.
+pub(super) async fn query_primary(session: &PgSession) -> Result<PrimaryWal, ReplicaError> {
     let statement = format!("select {CURRENT_TIMELINE_SQL}, pg_current_wal_flush_lsn()");
     let row = session.query_one("report its WAL position", &statement, &[]).await?;
     let mut primary = PrimaryWal { timeline: row.get(0), lsn: row.get::<_, PgLsn>(1).into(), ..PrimaryWal::default() };
@@ -146,14 +148,30 @@ pub(super) async fn query_primary(session: &PgSession, from: Lsn) -> Result<Prim
     let rows = session.query("list its generation records", statement, &[]).await?;
     primary.generations = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
 
-    // Skip the first 8 digits of a segment's name, which are the timeline ID.
-    let statement =
-        "select coalesce(substr(pg_walfile_name($1), 9) collate \"C\" < min(substr(name, 9) collate \"C\"), false)
-                           from pg_ls_dir('pg_wal', true, false) as name where name ~ '^[0-9A-F]{24}$'";
-    let row = session.query_one("list its WAL segments", statement, &[&PgLsn::from(from.0)]).await?;
-    primary.next_segment_removed = row.get(0);
+    let rows = session.query("list its WAL segments", "select pg_ls_dir('pg_wal', true, false)", &[]).await?;
+    let segments = rows.iter().filter_map(|row| WalSegment::parse(row.get(0)));
+    let numbers = segments.map(|segment| segment.number).collect();
+    primary.oldest_segment = oldest_contiguous(&numbers, primary.lsn / SEGMENT_BYTES);
 
     Ok(primary)
+}
+
+/// Returns the start of the run of segment numbers that ends at `current`. Older segments can remain after a
+/// gap, because PostgreSQL retains those that it has not archived.
+fn oldest_contiguous(numbers: &BTreeSet<u64>, current: u64) -> u64 {
+    let earlier = (0..current).rev().take_while(|number| numbers.contains(number));
+    earlier.last().unwrap_or(current)
+}
+
+/// Returns true if the primary has removed WAL that follows the common history.
+fn is_wal_removed(local: LocalWalEnd, primary: &PrimaryWal) -> bool {
+    let fork = primary.switch_points.range(..=local.timeline).next_back();
+    let needed = match fork {
+        Some((_, fork)) if local.timeline != primary.timeline => local.lsn.min(*fork),
+        Some(_) | None => local.lsn,
+    };
+
+    needed.0 / SEGMENT_BYTES < primary.oldest_segment
 }
 
 /// Returns the content of one of the primary's timeline history files.
@@ -237,13 +255,35 @@ mod tests {
     use super::*;
 
     #[test]
+    fn wal_is_removed_if_a_segment_after_the_common_history_is_missing() {
+        let is_removed = |timeline, end_segment: u64, segments: &[u64]| {
+            let local = LocalWalEnd { timeline, lsn: Lsn(end_segment * SEGMENT_BYTES + 40), last_generation: None };
+            let primary = PrimaryWal {
+                timeline: 3,
+                switch_points: [(1, Lsn(5 * SEGMENT_BYTES + 40))].into(),
+                oldest_segment: oldest_contiguous(&segments.iter().copied().collect(), 8),
+                ..PrimaryWal::default()
+            };
+            is_wal_removed(local, &primary)
+        };
+
+        assert!(!is_removed(1, 7, &[5, 6, 7, 8, 20]));
+        assert!(!is_removed(3, 7, &[7, 8]));
+        assert!(!is_removed(3, 8, &[]), "the current segment may not exist yet");
+        assert!(is_removed(1, 4, &[5, 6, 7, 8]));
+        assert!(is_removed(1, 7, &[6, 7, 8]), "a rewind returns to the fork");
+        assert!(is_removed(2, 7, &[6, 7, 8]), "an abandoned timeline also returns to the fork");
+        assert!(is_removed(3, 6, &[2, 6, 8]));
+    }
+
+    #[test]
     fn wal_has_diverged_unless_it_is_a_prefix_of_the_primarys() {
         let primary = PrimaryWal {
             timeline: 3,
             lsn: 900,
             switch_points: parse_history("1\t0/64\tno recovery target specified\n\n2\t0/C8\tno\n"),
             generations: [(2, 2), (4, 3)].into(),
-            next_segment_removed: false,
+            oldest_segment: 0,
         };
         let diverges = |timeline, lsn, last_generation| {
             has_diverged(LocalWalEnd { timeline, lsn: Lsn(lsn), last_generation }, &primary)
@@ -277,7 +317,7 @@ mod tests {
             lsn: 500,
             switch_points: [(1, Lsn(100)), (2, Lsn(200))].into(),
             generations: [(2, 2), (3, 3)].into(),
-            next_segment_removed: false,
+            oldest_segment: 0,
         };
         let ahead = |timeline, lsn, last_generation, is_same_primary| {
             is_ahead(LocalWalEnd { timeline, lsn: Lsn(lsn), last_generation }, &primary, is_same_primary)

@@ -81,7 +81,7 @@ impl ReplicaServer {
         end: Lsn,
     ) -> Result<BTreeMap<i32, String>, ReplicaError> {
         let session = self.connect_to_peer(address).await?;
-        let primary = history::query_primary(&session, end).await?;
+        let primary = history::query_primary(&session).await?;
         let Some(next_timeline) = primary.timeline_forked_at(timeline, end) else { return Ok(BTreeMap::new()) };
 
         // PostgreSQL looks for consecutive history files, also those of abandoned timelines.
