@@ -99,6 +99,7 @@ pub(crate) async fn grant_replication_access(
     let statements = include_str!("replication_privileges.sql");
     let statements = statements.replace("DATABASE", &escape_identifier(database)).replace("ROLE", REPLICA_ROLE);
     session.run("grant privileges to the replication role", &statements).await?;
+    session.run("create the WAL filter for pg_rewind", include_str!("rewind_filter.sql")).await?;
 
     // On a new group's first primary, the coordinators' role may not exist yet. `prepare_database`
     // creates it and then calls this function again.

@@ -11,6 +11,7 @@ mod primary_loss;
 mod required_settings;
 mod restored_data_directory;
 mod reused_address;
+mod rewind;
 mod stalled_disk;
 mod standby_data_loss;
 mod standby_wal_removed;

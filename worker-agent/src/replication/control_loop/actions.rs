@@ -82,7 +82,7 @@ impl ControlLoop<'_> {
         let servers = &persisted.servers;
 
         // Leave the data usable until the primary is ready for a rewind.
-        self.until_generation_changes(state, replica.check_rewind_source(source, servers)).await?;
+        let wal_end = self.until_generation_changes(state, replica.check_rewind_source(source, servers)).await?;
 
         // Record first that only a base backup can repair the data, because an interrupted rewind cannot
         // be resumed. A second `pg_rewind` would mistake what the first had copied from another primary,
@@ -90,7 +90,7 @@ impl ControlLoop<'_> {
         self.member.mark_unusable(RepairMethod::BaseBackup)?;
         self.report_unusable(state, replica_id, true);
 
-        let rewound = self.until_generation_changes(state, replica.rewind(replica_id, source, servers)).await;
+        let rewound = self.until_generation_changes(state, replica.rewind(replica_id, source, wal_end, servers)).await;
         // If `pg_rewind` could not connect, it changed nothing and can be retried.
         if let Err(ControlLoopError::Replica(ReplicaError::SourceUnreachable { .. })) = rewound {
             self.member.mark_unusable(RepairMethod::Rewind)?;

@@ -16,6 +16,7 @@ mod lineage;
 mod major_version;
 mod partial_record;
 mod resync;
+mod rewind_stash;
 mod settings;
 mod status;
 
@@ -293,7 +294,7 @@ impl ReplicaServer {
     /// - Client connections are terminated first, unless this process has already done so for the
     ///   generation. A previous agent may have crashed between the generation record and that step.
     /// - A checkpoint is started afterwards. The first one after a promotion would otherwise take
-    ///   minutes, and no member can be rewound before it completes ([`Self::check_rewind_source`]).
+    ///   minutes, and a rewind may have to wait for it ([`Self::check_rewind_source`]).
     pub async fn apply_synchronous_set(
         &self,
         replica_id: ReplicaId,
@@ -319,7 +320,7 @@ impl ReplicaServer {
                 if let Err(error) = checkpoint(&options).await {
                     tracing::info!(
                         error = error_chain(&error),
-                        "the checkpoint after promotion has not completed; rewinds will wait for it"
+                        "the checkpoint after promotion has not completed; rewinds may wait for it"
                     );
                 }
             });

@@ -5,20 +5,25 @@
 //! it has replayed the WAL written during the repair.
 
 use super::error::ReplicaError;
+use super::rewind_stash::{Divergence, RewindStash};
 use super::settings::{self, ReplicaConfig};
 use super::{CURRENT_TIMELINE_SQL, ReplicaServer, disk_space};
 use crate::config::secret::Secret;
 use crate::postgres::session::PgSession;
+use crate::postgres::types::PgLsn;
+use crate::postgres::wal_segment::SEGMENT_BYTES;
 use crate::server::install::environment::clean_environment;
 use crate::server::{data_files, init, process, stale_processes};
 use atoll_common::fs::rename_durably;
-use atoll_proto::WorkerId;
 use atoll_proto::internal::agent::PostgresAddress;
 use atoll_proto::internal::replication::{PostgresState, ReplicaId};
+use atoll_proto::{Lsn, WorkerId};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::process::Stdio;
 use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
 use tokio::time::{Instant, timeout};
 
 /// Time for a rewound standby to reach consistency. It would wait indefinitely if the source has
@@ -34,30 +39,47 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// promoted servers can share an ID despite different histories, so this counts as a failure and
 /// leads to a base backup.
 const NO_REWIND_MESSAGE: &str = "no rewind required";
+/// `pg_rewind` prints this message and the next, each followed by an LSN, before it copies anything.
+const FORK_MESSAGE: &str = "servers diverged at WAL location ";
+const COMMON_CHECKPOINT_MESSAGE: &str = "rewinding from last common checkpoint at ";
 
 impl ReplicaServer {
-    /// Checks that worker `from` has completed a checkpoint on its current timeline.
+    /// Checks that worker `from` is ready for a rewind, and returns the end of its WAL.
     ///
-    /// Before PostgreSQL 16, `pg_rewind` reads the source's timeline from its last checkpoint, so
-    /// it would see the old timeline for some time after a promotion.
+    /// The first checkpoint after a promotion takes seconds, so a rewind waits for it only in two cases:
+    ///
+    /// - Before PostgreSQL 16, `pg_rewind` reads the source's timeline from its last checkpoint.
+    /// - The source's last restartpoint is old. The rewound server would replay from there, and the checkpoint
+    ///   could remove that WAL.
     pub async fn check_rewind_source(
         &self,
         from: WorkerId,
         servers: &BTreeMap<WorkerId, PostgresAddress>,
-    ) -> Result<(), ReplicaError> {
+    ) -> Result<Lsn, ReplicaError> {
         let session = self.connect_to_peer(settings::address_of(servers, from)?).await?;
-        let statement = format!("select {CURRENT_TIMELINE_SQL} = timeline_id from pg_control_checkpoint()");
+        let statement = format!(
+            "select {CURRENT_TIMELINE_SQL} = timeline_id as has_checkpoint,
+                    wal_end - redo_lsn < pg_size_bytes(current_setting('wal_keep_size')) / 2 as is_recent,
+                    wal_end
+               from pg_control_checkpoint(), pg_current_wal_lsn() as wal_end"
+        );
         let row = session.query_one("report its last checkpoint", &statement, &[]).await?;
 
-        let has_checkpoint: bool = row.get(0);
-        if !has_checkpoint {
+        let has_checkpoint: bool = row.get("has_checkpoint");
+        let is_recent: bool = row.get("is_recent");
+        let is_ready = has_checkpoint || (is_recent && self.install.major >= 16);
+        if !is_ready {
             return Err(ReplicaError::NotReady("the primary has not completed a checkpoint since its promotion"));
         }
-        Ok(())
+
+        Ok(Lsn(row.get::<_, PgLsn>("wal_end").into()))
     }
 
     /// Rewinds the data directory to the history of worker `from`, and waits until the server is a
     /// consistent standby.
+    ///
+    /// Only the WAL from the fork to `source_wal_end` is copied. The server retains its own
+    /// earlier WAL, and streams the rest.
     ///
     /// # Cancel safety
     ///
@@ -67,6 +89,7 @@ impl ReplicaServer {
         &self,
         replica_id: ReplicaId,
         from: WorkerId,
+        source_wal_end: Lsn,
         servers: &BTreeMap<WorkerId, PostgresAddress>,
     ) -> Result<(), ReplicaError> {
         let address = settings::address_of(servers, from)?;
@@ -76,14 +99,28 @@ impl ReplicaServer {
 
         let source =
             settings::build_conninfo(address, &[], settings::REPAIR_APPLICATION_NAME, None, self.ca_file.as_deref());
-        let arguments = [
-            OsStr::new("--target-pgdata"),
-            self.layout.data_dir().as_os_str(),
-            OsStr::new("--no-sync"),
-            OsStr::new("--source-server"),
-            OsStr::new(&source),
-        ];
-        let stderr = self.run_tool("pg_rewind", &arguments).await?;
+        let divergence = self.find_divergence(&source).await?;
+
+        let mut stash = RewindStash::create(&self.layout, self.account.as_ref())?;
+        let mut first_segment = 0;
+        if let Some(divergence) = divergence {
+            stash.take_relation_maps()?;
+            first_segment = stash.take_shared_wal(divergence).await?;
+        }
+
+        // `rewind_filter.sql` reads these settings. The range must include the fork's segment. Without the
+        // source's version of it, recovery would read the diverged one.
+        let last_segment = source_wal_end.0 / SEGMENT_BYTES;
+        let source = format!(
+            "{source} options='-c atoll.rewind_first_segment={first_segment} \
+             -c atoll.rewind_last_segment={last_segment}'"
+        );
+        let rewound = self.run_tool("pg_rewind", &self.rewind_arguments(&source)).await;
+
+        // A rewind that could not connect is retried, and needs the WAL then.
+        stash.restore_wal()?;
+
+        let stderr = rewound?;
         if stderr.contains(NO_REWIND_MESSAGE) {
             return Err(ReplicaError::ToolFailed { program: "pg_rewind", stderr });
         }
@@ -91,6 +128,41 @@ impl ReplicaServer {
 
         let timed_out = |_| ReplicaError::NotReady("the rewound server did not reach a consistent state in time");
         timeout(REWIND_RECOVERY_TIMEOUT, self.start_and_recover(replica_id, from, address)).await.map_err(timed_out)?
+    }
+
+    /// Returns where the stopped server's history leaves that of `source`, from a dry run of
+    /// `pg_rewind`. Returns `None` if the dry run fails, as it does if the data needs crash recovery.
+    async fn find_divergence(&self, source: &str) -> Result<Option<Divergence>, ReplicaError> {
+        let path = self.install.bin.join("pg_rewind");
+        let mut command = self.prepare_tool("pg_rewind", &self.rewind_arguments(source)).await?;
+        command.arg("--dry-run").stdout(Stdio::null()).stderr(Stdio::piped());
+
+        let mut dry_run = command.spawn().map_err(data_files::file_error(&path))?;
+        let Some(stderr) = dry_run.stderr.take() else { return Ok(None) };
+
+        let mut lines = BufReader::new(stderr).lines();
+        let mut fork = None;
+        let mut checkpoint = None;
+        while checkpoint.is_none()
+            && let Ok(Some(line)) = lines.next_line().await
+        {
+            fork = fork.or(parse_lsn_after(FORK_MESSAGE, &line));
+            checkpoint = parse_lsn_after(COMMON_CHECKPOINT_MESSAGE, &line);
+        }
+
+        // The rest of a dry run fetches as much as a real run.
+        dry_run.kill().await.map_err(data_files::file_error(&path))?;
+        Ok(fork.zip(checkpoint).map(|(fork, checkpoint)| Divergence { checkpoint, fork }))
+    }
+
+    fn rewind_arguments<'a>(&'a self, source: &'a str) -> [&'a OsStr; 5] {
+        [
+            OsStr::new("--target-pgdata"),
+            self.layout.data_dir().as_os_str(),
+            OsStr::new("--no-sync"),
+            OsStr::new("--source-server"),
+            OsStr::new(source),
+        ]
     }
 
     /// Replaces the data directory with a base backup of worker `from`, and waits until the server
@@ -211,12 +283,11 @@ impl ReplicaServer {
         }
     }
 
-    /// Runs a PostgreSQL tool as the server's account and returns its stderr. The server must be
-    /// stopped.
+    /// Returns a command that runs a PostgreSQL tool as the server's account. The server must be stopped.
     ///
     /// Processes left by an interrupted run may still be writing, so they are killed first. The
     /// password is passed in the environment, which other users cannot read.
-    async fn run_tool(&self, program: &'static str, arguments: &[&OsStr]) -> Result<String, ReplicaError> {
+    async fn prepare_tool(&self, program: &str, arguments: &[&OsStr]) -> Result<Command, ReplicaError> {
         stale_processes::terminate_all(&self.layout).await;
 
         let path = self.install.bin.join(program);
@@ -230,9 +301,16 @@ impl ReplicaServer {
             account.apply_to(&mut command);
         }
 
-        let mut command = tokio::process::Command::from(command);
-        let output =
-            command.stdin(Stdio::null()).kill_on_drop(true).output().await.map_err(data_files::file_error(&path))?;
+        let mut command = Command::from(command);
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        Ok(command)
+    }
+
+    /// Runs a PostgreSQL tool and returns its stderr. The server must be stopped.
+    async fn run_tool(&self, program: &'static str, arguments: &[&OsStr]) -> Result<String, ReplicaError> {
+        let path = self.install.bin.join(program);
+        let mut command = self.prepare_tool(program, arguments).await?;
+        let output = command.output().await.map_err(data_files::file_error(&path))?;
         let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
 
         if output.status.success() {
@@ -250,6 +328,11 @@ impl ReplicaServer {
 /// Returns true if the server rejected the connection because it is not accepting connections yet.
 pub fn is_starting(error: &ReplicaError) -> bool {
     matches!(error, ReplicaError::Postgres(error) if error.is_starting_or_stopping())
+}
+
+fn parse_lsn_after(message: &str, line: &str) -> Option<Lsn> {
+    let (_, rest) = line.split_once(message)?;
+    rest.split(' ').next()?.parse().ok()
 }
 
 /// Returns true if the tool's first output is an error that the source is down or not ready. The
