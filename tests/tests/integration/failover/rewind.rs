@@ -38,7 +38,7 @@ async fn rewind_copies_neither_shared_nor_recycled_wal() {
     if !version.starts_with("15") {
         signal(checkpointer, Signal::STOP);
     }
-    group.diverge().await;
+    group.diverge(DIVERGE_SQL).await;
 
     let shared = [before_checkpoint, after_checkpoint].map(|name| wal_path(&group.old_primary, &name));
     let modification_times = || shared.each_ref().map(|path| path.metadata().unwrap().modified().unwrap());
@@ -68,7 +68,7 @@ async fn rewind_copies_neither_shared_nor_recycled_wal() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rewind_is_not_attempted_if_the_primary_has_removed_the_fork() {
     let mut group = Group::start("rewind_wal_removed").await;
-    group.diverge().await;
+    group.diverge(DIVERGE_SQL).await;
 
     let dsn = group.new_primary.socket_dsn();
     sql::rows(&dsn, "alter system set wal_keep_size = 0").await;
@@ -85,6 +85,20 @@ async fn rewind_is_not_attempted_if_the_primary_has_removed_the_fork() {
 
     let log = group.repair().await;
     assert!(log.contains(r#""action":"BaseBackup"#) && !log.contains("Rewind"), "{log}");
+    assert!(!log.contains("pg_rewind") && !log.contains("rewound"), "{log}");
+
+    group.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rewind_is_not_attempted_if_the_timelines_only_share_an_id() {
+    let mut group = Group::start("rewind_timeline_id").await;
+
+    // The record says that a promotion which the new primary has never seen began this timeline.
+    group.diverge(&format!("{DIVERGE_SQL}; insert into atoll.generation values (1, 1)")).await;
+
+    let log = group.repair().await;
+    assert!(log.contains("timeline ID independently; taking a base backup"), "{log}");
     assert!(!log.contains("pg_rewind") && !log.contains("rewound"), "{log}");
 
     group.finish().await;
@@ -123,8 +137,8 @@ impl Group {
         .await;
     }
 
-    /// Commits on the old primary alone, kills it, and waits for the failover.
-    async fn diverge(&mut self) {
+    /// Runs `statements` on the old primary alone, kills it, and waits for the failover.
+    async fn diverge(&mut self, statements: &str) {
         let client = self.cluster.client();
         write_entries(&client, "c", &mut self.acknowledged).await;
 
@@ -134,7 +148,7 @@ impl Group {
         for pid in [self.old_primary.agent_pid, self.old_primary.postgres_pid, wal_sender] {
             signal(pid, Signal::STOP);
         }
-        session.run(DIVERGE_SQL).await;
+        session.run(statements).await;
 
         self.cluster.kill_worker(&self.old_primary).await;
         wait_for_primary(&client, "g1", &self.new_primary.name).await;

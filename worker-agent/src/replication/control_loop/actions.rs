@@ -72,7 +72,7 @@ impl ControlLoop<'_> {
     }
 
     async fn rewind(
-        &self,
+        &mut self,
         persisted: &PersistedMemberState,
         state: &ReplicationState,
         replica_id: ReplicaId,
@@ -80,6 +80,13 @@ impl ControlLoop<'_> {
     ) -> Result<(), ControlLoopError> {
         let replica = &self.member.replica;
         let servers = &persisted.servers;
+
+        // A retry has passed this check. Later primaries inherit the timeline, so the result still applies.
+        let is_retry = persisted.unusable.is_some();
+        if !is_retry && !self.until_generation_changes(state, replica.can_rewind_from(source, servers)).await? {
+            tracing::info!("the primary may have used this server's timeline ID independently; taking a base backup");
+            return self.base_backup(persisted, state, replica_id, source, false).await;
+        }
 
         // Leave the data usable until the primary is ready for a rewind.
         let wal_end = self.until_generation_changes(state, replica.check_rewind_source(source, servers)).await?;

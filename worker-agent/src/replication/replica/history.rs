@@ -12,16 +12,16 @@
 
 use super::error::ReplicaError;
 use super::status::ServerObservation;
-use super::{CURRENT_TIMELINE_SQL, REPLICA_ROLE, ReplicaServer};
+use super::{CURRENT_TIMELINE_SQL, REPLICA_ROLE, ReplicaServer, settings};
 use crate::config::secret::Secret;
 use crate::postgres::connect::ConnectOptions;
 use crate::postgres::session::PgSession;
 use crate::postgres::types::PgLsn;
 use crate::postgres::wal_segment::{SEGMENT_BYTES, WalSegment};
 use crate::server::data_files;
-use atoll_proto::Lsn;
 use atoll_proto::internal::agent::PostgresAddress;
 use atoll_proto::internal::replication::WalCompatibility;
+use atoll_proto::{Lsn, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -99,6 +99,28 @@ impl ReplicaServer {
         })
     }
 
+    /// Returns true if `pg_rewind` would find the true fork between this running server and worker `from`.
+    /// With a wrong fork, it can report success and leave diverged data in place.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `pg_wal` is unreadable, or if either server cannot be queried.
+    pub async fn can_rewind_from(
+        &self,
+        from: WorkerId,
+        servers: &BTreeMap<WorkerId, PostgresAddress>,
+    ) -> Result<bool, ReplicaError> {
+        let history = self.read_history()?;
+        let local_session = self.owner_options()?.connect(QUERY_TIMEOUT).await?;
+        let generations = query_generations(&local_session).await?;
+
+        let primary_session = self.connect_to_peer(settings::address_of(servers, from)?).await?;
+        let primary = query_primary(&primary_session).await?;
+
+        let timeline = history.last_common_timeline(&primary);
+        Ok(timeline.is_some_and(|timeline| is_same_timeline(timeline, &generations, &primary.generations)))
+    }
+
     /// Reads the newest timeline history file. Timeline 1 has none.
     fn read_history(&self) -> Result<TimelineHistory, ReplicaError> {
         let wal_dir = self.layout.data_dir().join("pg_wal");
@@ -144,9 +166,7 @@ pub(super) async fn query_primary(session: &PgSession) -> Result<PrimaryWal, Rep
         primary.switch_points = parse_history(&fetch_history_file(session, primary.timeline).await?);
     }
 
-    let statement = "select generation, timeline from atoll.generation";
-    let rows = session.query("list its generation records", statement, &[]).await?;
-    primary.generations = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+    primary.generations = query_generations(session).await?;
 
     let rows = session.query("list its WAL segments", "select pg_ls_dir('pg_wal', true, false)", &[]).await?;
     let segments = rows.iter().filter_map(|row| WalSegment::parse(row.get(0)));
@@ -154,6 +174,19 @@ pub(super) async fn query_primary(session: &PgSession) -> Result<PrimaryWal, Rep
     primary.oldest_segment = oldest_contiguous(&numbers, primary.lsn / SEGMENT_BYTES);
 
     Ok(primary)
+}
+
+/// Returns the timeline of each generation that the server has recorded.
+async fn query_generations(session: &PgSession) -> Result<BTreeMap<i64, i32>, ReplicaError> {
+    let statement = "select to_regclass('atoll.generation') is not null";
+    let has_table: bool = session.query_one("look for its generation records", statement, &[]).await?.get(0);
+    if !has_table {
+        return Ok(BTreeMap::new());
+    }
+
+    let statement = "select generation, timeline from atoll.generation";
+    let rows = session.query("list its generation records", statement, &[]).await?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
 /// Returns the start of the run of segment numbers that ends at `current`. Older segments can remain after a
@@ -205,6 +238,33 @@ impl TimelineHistory {
         let ancestor = self.switch_points.iter().find(|(_, end)| is_shared && lsn <= **end);
         ancestor.map_or(self.timeline, |(timeline, _)| *timeline)
     }
+
+    /// Returns the newest timeline that has the same ID and start in both histories. `pg_rewind` looks for the
+    /// fork at its end (`findCommonAncestorTimeline`).
+    fn last_common_timeline(&self, primary: &PrimaryWal) -> Option<i32> {
+        let local_starts = timeline_starts(self.timeline, &self.switch_points);
+        let primary_starts = timeline_starts(primary.timeline, &primary.switch_points);
+
+        let common = local_starts.zip(primary_starts).take_while(|(local, primary)| local == primary);
+        common.last().map(|((timeline, _), _)| timeline)
+    }
+}
+
+/// Returns each ancestor of `timeline` and then the timeline itself, with the LSN at which each begins.
+fn timeline_starts(timeline: i32, switch_points: &BTreeMap<i32, Lsn>) -> impl Iterator<Item = (i32, Lsn)> {
+    let timelines = switch_points.keys().copied().chain([timeline]);
+    let starts = [Lsn(0)].into_iter().chain(switch_points.values().copied());
+    timelines.zip(starts)
+}
+
+/// Returns true if the generation records of 2 servers prove that one promotion began `timeline` on both, or
+/// that the timeline precedes all recorded promotions.
+fn is_same_timeline(timeline: i32, local: &BTreeMap<i64, i32>, primary: &BTreeMap<i64, i32>) -> bool {
+    let mut local_records = local.iter().filter(|(_, recorded)| **recorded == timeline);
+    let has_common_record = local_records.any(|(generation, _)| primary.get(generation) == Some(&timeline));
+    let precedes_all_records = local.values().chain(primary.values()).all(|recorded| *recorded > timeline);
+
+    has_common_record || precedes_all_records
 }
 
 /// Parses a timeline history file. Each line has a timeline ID, the LSN at which that timeline
@@ -274,6 +334,41 @@ mod tests {
         assert!(is_removed(1, 7, &[6, 7, 8]), "a rewind returns to the fork");
         assert!(is_removed(2, 7, &[6, 7, 8]), "an abandoned timeline also returns to the fork");
         assert!(is_removed(3, 6, &[2, 6, 8]));
+    }
+
+    #[test]
+    fn last_common_timeline_has_the_same_id_and_start() {
+        let switch_points = [(1, Lsn(100)), (2, Lsn(200))].into();
+        let primary = PrimaryWal { timeline: 4, switch_points, ..PrimaryWal::default() };
+        let common = |timeline, switch_points: &[(i32, u64)]| {
+            let switch_points = switch_points.iter().map(|(ancestor, end)| (*ancestor, Lsn(*end))).collect();
+            TimelineHistory { timeline, switch_points }.last_common_timeline(&primary)
+        };
+
+        assert_eq!(common(1, &[]), Some(1));
+        assert_eq!(common(2, &[(1, 100)]), Some(2));
+        assert_eq!(common(2, &[(1, 90)]), Some(1));
+        assert_eq!(common(3, &[(1, 100), (2, 200)]), Some(2));
+        assert_eq!(common(4, &[(1, 100), (2, 200)]), Some(4));
+        assert_eq!(common(4, &[(1, 90), (2, 200)]), Some(1), "the histories do not join again");
+    }
+
+    #[test]
+    fn timeline_from_an_independent_promotion_is_not_the_same() {
+        let primary = [(2, 2), (4, 3), (6, 4)].into();
+        let is_same = |timeline, local: &[(i64, i32)]| {
+            let local = local.iter().copied().collect();
+            is_same_timeline(timeline, &local, &primary)
+        };
+
+        assert!(is_same(1, &[]));
+        assert!(is_same(1, &[(3, 2)]));
+        assert!(is_same(2, &[(2, 2), (3, 3)]));
+        assert!(is_same(3, &[(2, 2), (4, 3)]));
+        assert!(!is_same(3, &[(2, 2), (3, 3)]), "generations 3 and 4 both chose timeline 3");
+        assert!(!is_same(3, &[(2, 2), (3, 3), (5, 5)]), "the ambiguous timeline can be an ancestor");
+        assert!(!is_same(3, &[(2, 2)]), "the candidate may have failed before its generation record");
+        assert!(!is_same(2, &[]));
     }
 
     #[test]
