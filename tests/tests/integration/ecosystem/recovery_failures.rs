@@ -4,8 +4,10 @@
 
 use atoll_proto::api::archive::ArchiveOverview;
 use cluster_tests::api::findings;
+use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::recovery::{read_entries, wait_until_archived, write_entries};
-use cluster_tests::cluster::sql;
+use cluster_tests::cluster::{sql, standbys};
+use cluster_tests::support::poll;
 use cluster_tests::support::processes::binary_path;
 use cluster_tests::{Cluster, ClusterOptions, CommandLine};
 use jiff::Timestamp;
@@ -13,6 +15,7 @@ use serde_json::json;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use tokio::process::Command;
 
 #[tokio::test]
@@ -79,6 +82,56 @@ async fn broken_repository_is_reported_until_it_is_repaired() {
     let backups = &overview.groups[0].status.as_ref().unwrap().backups;
     assert_eq!(backups.iter().map(|backup| backup.full).collect::<Vec<_>>(), [true, false, true]);
     cluster.finish(&["WAL is not being archived", "failed to update the backup repository"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs pgBackRest"]
+async fn wal_that_no_survivor_has_leaves_the_restorable_range() {
+    let options = ClusterOptions::new("recovery_lost_wal").workers(3).replicas(3).shards(1).archived();
+    let mut cluster = Cluster::start(options).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    standbys::wait_until_healthy(&client).await;
+    wait_until_archived(&client).await;
+
+    let primary = standbys::primary(&client, "g1").await;
+    let workers = cluster.layout().workers.into_iter();
+    let (primaries, survivors): (Vec<_>, Vec<_>) = workers.partition(|worker| worker.name == primary);
+    let dsn = primaries[0].owner_dsn();
+
+    fs::set_permissions(cluster.archive_dir(), Permissions::from_mode(0o000)).unwrap();
+    write_entries(&client, "c", 0..30, "first").await;
+    let segment = sql::rows(&dsn, "select pg_walfile_name(pg_switch_wal())").await.remove(0);
+    write_entries(&client, "c", 20..50, "second").await;
+    let after_gap_unix_ms = Timestamp::now().as_millisecond();
+
+    // The standbys lack the unarchived segment, as they do after a newer base backup or a rewind.
+    sql::rows(&dsn, "checkpoint").await;
+    let checkpoint = "select redo_lsn from pg_control_checkpoint()";
+    let redo_lsn = sql::rows(&dsn, checkpoint).await;
+    for standby in &survivors {
+        poll::until("a restart point after the segment", Duration::from_secs(60), async || {
+            sql::rows(&standby.socket_dsn(), "checkpoint").await;
+            let reached = sql::rows(&standby.socket_dsn(), checkpoint).await;
+            if reached == redo_lsn { Ok(()) } else { Err(format!("{reached:?} of {redo_lsn:?}")) }
+        })
+        .await;
+        fs::remove_file(standby.data_dir.join("pg_wal").join(&segment)).unwrap();
+    }
+
+    cluster.kill_worker(&primaries[0]).await;
+    fs::set_permissions(cluster.archive_dir(), Permissions::from_mode(0o750)).unwrap();
+    let overview = wait_until_archived(&client).await;
+    assert!(overview.restorable_from_unix_ms.unwrap() > after_gap_unix_ms, "{overview:?}");
+
+    let entries = read_entries(&client, "c").await;
+    assert_eq!(entries.len(), 50);
+
+    let archive_logs = ["WAL is not being archived", "failed to update the backup repository", "did not archive WAL"];
+    cluster.destroy(&[&WORKER_LOSS_LOGS[..], &standbys::PRIMARY_LOSS_LOGS, &archive_logs].concat()).await;
+    cluster.restore("latest").await;
+    assert_eq!(read_entries(&client, "c").await, entries);
+    cluster.finish(&[]).await;
 }
 
 async fn assert_verify_prints(cluster: &Cluster, exit_code: i32, fragment: &str) {
