@@ -119,6 +119,7 @@ nav:
       - explanation/architecture.md
       - explanation/search.md
       - explanation/keyword-search.md
+      - explanation/namespace-directory.md
       - explanation/indexes.md
       - explanation/inverted-lists.md
       - explanation/saved-indexes.md

@@ -18,7 +18,7 @@ use crate::replication::{GroupMember, PersistedMemberState, RepairMethod, settin
 use crate::restore::{self, RestoreError};
 use crate::schema::access::{AccessReconciler, watchdog};
 use crate::schema::apply::SchemaApplier;
-use crate::schema::{DriftMonitor, expiry};
+use crate::schema::{DriftMonitor, directory_maintenance, expiry};
 use crate::server::account::{AccountError, ServerAccount};
 use crate::server::data_files::InitError;
 use crate::server::disk_monitor::DiskMonitor;
@@ -225,6 +225,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     tasks.spawn(Arc::clone(&access).run(stop.clone()));
     tasks.spawn(watchdog::run(Arc::clone(&worker), socket.clone(), stop.clone()));
     tasks.spawn(expiry::run_expiry_loop(Arc::clone(&worker), Arc::clone(&applier), stop.clone()));
+    tasks.spawn(directory_maintenance::run(Arc::clone(&worker), stop.clone()));
     tasks.spawn(reload_on_sighup(sighup, Arc::clone(&worker), server_tls, stop.clone()));
 
     if let Some(layout) = layout {

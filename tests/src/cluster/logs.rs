@@ -79,11 +79,12 @@ pub fn panic_lines(directory: &Path) -> Vec<LogLine> {
 
 /// Warnings and errors that are expected when a worker is killed and restarted. The list does not
 /// cover requests that fail in the meantime.
-pub const WORKER_LOSS_LOGS: [&str; 8] = [
+pub const WORKER_LOSS_LOGS: [&str; 9] = [
     "the agent is not responding",
     "killing leftover processes of a dead PostgreSQL server",
     "failed to count rows and bytes, will retry",
     "failed to delete expired rows; will retry",
+    "failed to maintain the namespace directory; will retry",
     "PostgreSQL exited unexpectedly, restarting",
     "desired state not applied",
     "the agent could not apply the desired state; will retry",

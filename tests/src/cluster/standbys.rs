@@ -16,13 +16,14 @@ const STATE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Warnings and errors that are expected when a primary is lost, in addition to
 /// [`WORKER_LOSS_LOGS`](super::logs::WORKER_LOSS_LOGS). They come from in-flight writes, from
 /// interrupted background tasks, and from members that are changing roles.
-pub const PRIMARY_LOSS_LOGS: [&str; 8] = [
+pub const PRIMARY_LOSS_LOGS: [&str; 9] = [
     r#""code":"write-outcome-unknown""#,
     r#""code":"deadline-exceeded""#,
     "failed to write a batch to a shard",
     "failed to count a table, will retry",
     "failed to count rows and bytes, will retry",
     "failed to delete expired rows; will retry",
+    "failed to maintain the namespace directory; will retry",
     "failed to collect some PostgreSQL metrics",
     "failed to apply the group's replication state; retrying",
 ];

@@ -125,3 +125,53 @@ begin
         using errcode = 'object_not_in_prerequisite_state',
               hint = 'Delete the entries or drop the collection through the API.';
 end $$;
+
+-- The namespace directory. See docs/explanation/namespace-directory.md.
+create table if not exists atoll.namespaces (
+    collection text collate "C" not null,
+    -- NULL marks a table whose namespaces are all recorded.
+    namespace text collate "C",
+    -- A dump stores this type as a name, so a restore keeps the rows valid.
+    table_oid regclass not null,
+    -- A mark is valid only while the table's trigger `atoll_inserted` has this row version in pg_trigger.
+    trigger_xmin xid
+);
+-- The index is not unique, so that writers never wait for each other.
+create index if not exists namespaces_name on atoll.namespaces (collection, namespace, table_oid);
+comment on table atoll.namespaces is 'the tables that may hold each namespace; maintained by triggers and atoll-agent';
+
+-- Records the namespaces of new rows. All tables share this function's cached plans.
+create or replace function atoll.record_namespaces(relation oid, table_name text, names text[]) returns void
+    language plpgsql set enable_seqscan = off set plan_cache_mode = force_generic_plan as $$
+declare
+    -- The agent prunes a table's entries under this lock, and an older snapshot may show a pruned entry.
+    may_reuse_entry constant boolean := current_setting('transaction_isolation') = 'read committed'
+        and pg_try_advisory_xact_lock_shared(1635020654, relation::integer);
+    new_name text;
+begin
+    foreach new_name in array names loop
+        continue when may_reuse_entry and exists (
+            select from atoll.namespaces
+             where collection = table_name and namespace = new_name and table_oid = relation);
+        insert into atoll.namespaces values (table_name, new_name, relation);
+    end loop;
+end $$;
+revoke all on function atoll.record_namespaces from public;
+
+create or replace function atoll.record_inserts() returns trigger language plpgsql
+    security definer set search_path = pg_catalog, pg_temp as $$
+declare
+    names text[];
+begin
+    if tg_level = 'ROW' then
+        names := array[new.namespace];
+    else
+        select array_agg(distinct namespace) into names from new_rows;
+    end if;
+
+    if names is not null then
+        perform atoll.record_namespaces(tg_relid, tg_table_name::text collate "default", names collate "default");
+    end if;
+    return null;
+end $$;
+revoke all on function atoll.record_inserts() from public;

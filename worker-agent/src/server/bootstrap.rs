@@ -51,7 +51,7 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
 
     ensure_extension(&session).await?;
     // `bookkeeping.sql` runs in one transaction, so its newest table stands for all.
-    if !query_exists(&session, "select to_regclass($1) is not null", "atoll.known_standbys").await? {
+    if !query_exists(&session, "select to_regclass($1) is not null", "atoll.namespaces").await? {
         let operation =
             "create the schema `atoll`; grant `create` on the database, or create the schema for the agent's user";
         session.run(operation, include_str!("bookkeeping.sql")).await?;
@@ -68,7 +68,7 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
 
     grant_database_privileges(&session, options).await?;
     grant_extension_schema(&session).await?;
-    grant_deleted_rows(&session).await?;
+    grant_bookkeeping_tables(&session).await?;
     disable_role_timeouts(&session).await?;
 
     if options.maintenance_database.is_some() {
@@ -248,17 +248,18 @@ async fn grant_extension_schema(session: &PgSession) -> Result<(), PgError> {
 }
 
 /// Lets coordinators read the keys of recently deleted entries, which a keyword search subtracts
-/// from the text index's statistics.
-async fn grant_deleted_rows(session: &PgSession) -> Result<(), PgError> {
+/// from the text index's statistics, and the namespace directory.
+async fn grant_bookkeeping_tables(session: &PgSession) -> Result<(), PgError> {
     let is_granted_sql = "select has_schema_privilege($1::text::name, 'atoll', 'usage')
-                             and has_table_privilege($1::text::name, 'atoll.deleted_rows', 'select')";
+                             and has_table_privilege($1::text::name, 'atoll.deleted_rows', 'select')
+                             and has_table_privilege($1::text::name, 'atoll.namespaces', 'select')";
     if query_exists(session, is_granted_sql, COORDINATOR_ROLE).await? {
         return Ok(());
     }
 
     let role = escape_identifier(COORDINATOR_ROLE);
     grant_or_warn(session, &format!("grant usage on schema atoll to {role}")).await?;
-    grant_or_warn(session, &format!("grant select on atoll.deleted_rows to {role}")).await
+    grant_or_warn(session, &format!("grant select on atoll.deleted_rows, atoll.namespaces to {role}")).await
 }
 
 /// Lets coordinators use a managed server's `reserved_connections`, which PostgreSQL 16 added.

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 const ENDPOINT_REJECTED: &str = "rejected an endpoint that is not this worker's server";
 const SECOND_PRIMARY: &str = "ignoring an additional endpoint that accepts writes";
 const NO_USABLE_ENDPOINT: &str = "no usable PostgreSQL endpoint";
-const ALLOWED_LOG_LINES: [&str; 14] = [
+const ALLOWED_LOG_LINES: [&str; 15] = [
     "\"target\":\"openraft::",
     ENDPOINT_REJECTED,
     SECOND_PRIMARY,
@@ -35,6 +35,7 @@ const ALLOWED_LOG_LINES: [&str; 14] = [
     // Background tasks that were running on a server when it was killed.
     "failed to count",
     "failed to delete expired rows",
+    "failed to maintain the namespace directory",
     "failed to collect some PostgreSQL metrics",
 ];
 

@@ -26,7 +26,7 @@ const WRITES_PER_PHASE: usize = 40;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The warnings that stopped servers, a killed worker and role changes cause.
-const EXPECTED_LOGS: [&str; 12] = [
+const EXPECTED_LOGS: [&str; 13] = [
     r#""code":"shard-unavailable""#,
     r#""code":"write-outcome-unknown""#,
     r#""code":"deadline-exceeded""#,
@@ -38,6 +38,7 @@ const EXPECTED_LOGS: [&str; 12] = [
     "the agent could not apply the desired state; will retry",
     "failed to count",
     "failed to delete expired rows",
+    "failed to maintain the namespace directory",
     "failed to apply the group's replication state",
 ];
 

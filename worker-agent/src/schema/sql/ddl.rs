@@ -1,6 +1,7 @@
 //! Generates the DDL for Atoll's schemas and tables. The functions return SQL text and do no I/O.
 
 use crate::postgres::quoting::qualified;
+use crate::schema::sql::namespace_directory;
 use crate::schema::sql::table_spec::{TableSpec, comment};
 use atoll_proto::internal::agent::{COORDINATOR_ROLE, DesiredCollection, IDEMPOTENCY_TABLE};
 use atoll_proto::{CollectionName, VectorType};
@@ -111,7 +112,7 @@ fn table_definition(schema: &str, collection: &DesiredCollection) -> String {
     }
 
     sql.extend(spec.triggers.iter().map(|trigger| trigger.sql(&table)));
-    sql
+    sql + &namespace_directory::mark_covered_sql(schema, name.as_str())
 }
 
 /// Returns the statement that makes a table logged or unlogged.
@@ -193,6 +194,13 @@ create or replace trigger atoll_key_changed after update of namespace, key on "s
 alter table "s0003_g2"."memories" enable always trigger atoll_key_changed;
 create or replace trigger atoll_truncated after truncate on "s0003_g2"."memories" for each statement execute function atoll.record_truncate();
 alter table "s0003_g2"."memories" enable always trigger atoll_truncated;
+create or replace trigger atoll_inserted after insert on "s0003_g2"."memories" referencing new table as new_rows for each statement execute function atoll.record_inserts();
+alter table "s0003_g2"."memories" enable trigger atoll_inserted;
+create or replace trigger atoll_inserted_by_replication after insert on "s0003_g2"."memories" for each row execute function atoll.record_inserts();
+alter table "s0003_g2"."memories" enable replica trigger atoll_inserted_by_replication;
+create or replace trigger atoll_namespace_changed after update of namespace on "s0003_g2"."memories" for each row when (old.namespace <> new.namespace) execute function atoll.record_inserts();
+alter table "s0003_g2"."memories" enable always trigger atoll_namespace_changed;
+insert into atoll.namespaces select 'memories', null, tgrelid, xmin from pg_trigger where tgrelid = '"s0003_g2"."memories"'::regclass and tgname = 'atoll_inserted';
 create index "_memories_created" on "s0003_g2"."memories" (namespace, created_at, key);
 create index "_memories_updated" on "s0003_g2"."memories" (namespace, updated_at, key);
 create index "_memories_tags" on "s0003_g2"."memories" using gin (tags);

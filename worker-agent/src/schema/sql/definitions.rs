@@ -7,7 +7,7 @@ use crate::postgres::lock_retry::CancelPolicy;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::table_spec::{IndexSpec, TriggerSpec};
-use crate::schema::sql::{build_session, ddl};
+use crate::schema::sql::{build_session, ddl, namespace_directory};
 use atoll_proto::internal::agent::COORDINATOR_ROLE;
 use postgres_protocol::escape::escape_identifier;
 use serde::Deserialize;
@@ -106,8 +106,10 @@ pub async fn repair(session: PgSession, schema: &str, table: &str, repair: &Drif
             return Ok(true);
         }
         DriftRepair::Trigger(spec) => {
-            let table = qualified(schema, table);
-            lock_retry::run(&session, &operation, &spec.sql(&table), &table, CancelPolicy::Never).await?;
+            let quoted = qualified(schema, table);
+            // The directory may lack the namespaces that were added without the trigger.
+            let statements = spec.sql(&quoted) + &namespace_directory::mark_uncovered_sql(schema, table);
+            lock_retry::run(&session, &operation, &statements, &quoted, CancelPolicy::Never).await?;
             return Ok(true);
         }
         DriftRepair::Index(spec) => (spec, ""),

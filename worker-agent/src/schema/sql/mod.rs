@@ -8,6 +8,7 @@ pub mod existing;
 pub mod expired_rows;
 pub mod foreign_objects;
 pub mod move_records;
+pub mod namespace_directory;
 pub mod orphans;
 pub mod provision;
 pub mod table_spec;

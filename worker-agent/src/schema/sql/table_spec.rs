@@ -58,10 +58,10 @@ const REJECT_TRUNCATE: TriggerSpec = TriggerSpec {
     mode: "",
 };
 
-/// The triggers of a collection's table. All but the first let agents find changed and deleted rows.
-/// An administrator's logical replication fires only row-level triggers in mode `always`
-/// or `replica`.
-const COLLECTION_TRIGGERS: [TriggerSpec; 6] = [
+/// The triggers of a collection's table. All but the first let agents find changed and deleted rows, or
+/// maintain the namespace directory. An administrator's logical replication fires only row-level triggers
+/// in mode `always` or `replica`.
+const COLLECTION_TRIGGERS: [TriggerSpec; 9] = [
     REJECT_TRUNCATE,
     SET_WRITTEN,
     TriggerSpec {
@@ -88,6 +88,24 @@ const COLLECTION_TRIGGERS: [TriggerSpec; 6] = [
         name: "atoll_truncated",
         events: "after truncate",
         action: "for each statement execute function atoll.record_truncate()",
+        mode: "always",
+    },
+    TriggerSpec {
+        name: "atoll_inserted",
+        events: "after insert",
+        action: "referencing new table as new_rows for each statement execute function atoll.record_inserts()",
+        mode: "",
+    },
+    TriggerSpec {
+        name: "atoll_inserted_by_replication",
+        events: "after insert",
+        action: "for each row execute function atoll.record_inserts()",
+        mode: "replica",
+    },
+    TriggerSpec {
+        name: "atoll_namespace_changed",
+        events: "after update of namespace",
+        action: "for each row when (old.namespace <> new.namespace) execute function atoll.record_inserts()",
         mode: "always",
     },
 ];

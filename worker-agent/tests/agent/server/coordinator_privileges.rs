@@ -23,6 +23,7 @@ async fn coordinator_role_can_only_read_and_write_rows() {
         "delete from s0001_g1.memories",
         // Keyword searches read the keys of deleted entries.
         "select * from atoll.deleted_rows",
+        "select * from atoll.namespaces",
         // Bulk loads use a temporary table.
         "create temp table mine (x int)",
     ] {
@@ -75,6 +76,7 @@ async fn coordinator_role_can_only_read_and_write_rows() {
         "select * from atoll.moves",
         "insert into atoll.deleted_rows (table_oid, namespace, key) values (1, 'n', 'k')",
         "delete from atoll.deleted_rows",
+        "delete from atoll.namespaces",
         "update atoll.index_markers set sequence = 0",
         "delete from atoll.known_standbys",
         "delete from atoll.purged_tombstones",

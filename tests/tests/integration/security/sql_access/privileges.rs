@@ -83,6 +83,7 @@ async fn attacks_are_denied(login: &Login, worker: &WorkerLayout) {
         "create schema mine",
         // Other places that hold rows or keys.
         "select * from atoll.deleted_rows",
+        "select * from atoll.namespaces",
         "select * from _idempotency",
         "select * from pg_statistic",
         "select * from pg_statistic_ext_data",
