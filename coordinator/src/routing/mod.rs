@@ -3,6 +3,7 @@
 
 pub mod error;
 pub mod failover_retry;
+pub(crate) mod fan_out;
 pub(crate) mod json_input;
 pub(crate) mod layout;
 pub(crate) mod namespace_selection;

@@ -3,6 +3,7 @@
 
 use super::merge_errors;
 use crate::routing::error::RequestError;
+use crate::routing::fan_out::limit_per_worker;
 use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
 use crate::traces;
 use atoll_core::consistency::CounterSet;
@@ -117,10 +118,10 @@ impl<'a> PartRouter<'a> {
         let mut writes = Vec::new();
         for part in self.pending.drain(..max_parts.min(self.pending.len())) {
             sent_units.push(part.units.clone());
-            writes.push(write(part));
+            writes.push((part.target.pool.worker_id(), write(part)));
         }
 
-        let outcomes = join_all(writes).instrument(traces::phase("write")).await;
+        let outcomes = join_all(limit_per_worker(writes)).instrument(traces::phase("write")).await;
 
         let mut results = Vec::with_capacity(outcomes.len());
         let mut unwritten: Vec<Unit> = Vec::new();

@@ -4,6 +4,7 @@ use super::ShardSearch;
 use super::fetch::FetchResult;
 use crate::routing::scope::ShardTarget;
 use atoll_postgres::pool::ShardError;
+use atoll_proto::WorkerId;
 
 /// Shards of one group that share a round trip to PostgreSQL, and are in one request to the agent.
 pub(crate) struct ShardBatch {
@@ -37,6 +38,11 @@ impl ShardBatch {
     /// Returns the first shard's target, which routes the whole batch.
     pub(crate) fn lead_target(&self) -> &ShardTarget {
         &self.shards[0].target
+    }
+
+    /// Returns the worker that the batch is planned for.
+    pub(crate) fn worker(&self) -> WorkerId {
+        self.lead_target().pool.worker_id()
     }
 
     /// Returns true if the next round fetches this batch.

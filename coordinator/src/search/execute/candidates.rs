@@ -5,6 +5,7 @@
 
 use super::batch::BatchState;
 use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch, agent};
+use crate::routing::fan_out::limit_per_worker;
 use crate::routing::scope::ShardTarget;
 use crate::traces;
 use atoll_core::search::bounds;
@@ -55,9 +56,12 @@ pub(super) async fn get_candidates(context: &SearchContext<'_>, plan: &mut Searc
     let requests = by_request.iter().map(|positions| {
         let plan = &*plan;
         let batches: Vec<&ShardBatch> = positions.iter().map(|position| &plan.batches[*position]).collect();
-        async move { request_candidates(context, plan, &batches, batches[0].lead_target()).await }
+        (
+            batches[0].worker(),
+            async move { request_candidates(context, plan, &batches, batches[0].lead_target()).await },
+        )
     });
-    let mut results = join_all(requests.collect::<Vec<_>>()).instrument(traces::phase("candidates")).await;
+    let mut results = join_all(limit_per_worker(requests.collect())).instrument(traces::phase("candidates")).await;
 
     let responses = results.iter().flatten().filter_map(|candidates| candidates.response.as_ref().ok());
     // A partial result must not depend on the candidates of a worker that may still fail.
@@ -104,7 +108,7 @@ fn batches_per_request(context: &SearchContext<'_>, plan: &SearchPlan) -> Vec<Ve
     for (position, batch) in plan.batches.iter().enumerate() {
         if batch.is_pending() && batch.shards.iter().any(ShardSearch::uses_agent_index) {
             let is_separate = !may_use_lists || batch.shards.len() == 1;
-            let key = (batch.lead_target().pool.worker_id(), is_separate.then_some(position));
+            let key = (batch.worker(), is_separate.then_some(position));
             by_request.entry(key).or_default().push(position);
         }
     }

@@ -4,6 +4,7 @@
 use super::batch::BatchState;
 use super::candidates::{self, AgentCandidates, PrefetchedCandidates};
 use super::{SearchContext, SearchPlan, ShardBatch, ShardSearch};
+use crate::routing::fan_out::limit_per_worker;
 use crate::routing::scope::ShardTarget;
 use crate::routing::worker_span;
 use crate::search::replicas::ReplicaPreference;
@@ -71,11 +72,12 @@ pub(super) async fn fetch(context: &SearchContext<'_>, plan: &mut SearchPlan, pr
     let fetches = pending.map(|(position, batch)| {
         let plan = &*plan;
         let prefetched = prefetched.get(&position);
-        Box::pin(read_batch(context, batch, move |target, lsn_tracking, deadline| async move {
+        let read = read_batch(context, batch, move |target, lsn_tracking, deadline| async move {
             fetch_from_replica(context, plan, batch, prefetched, &target, lsn_tracking, deadline).await
-        }))
+        });
+        (batch.worker(), read)
     });
-    let results = join_all(fetches.collect::<Vec<_>>()).instrument(traces::phase("fetch")).await;
+    let results = join_all(limit_per_worker(fetches.collect())).instrument(traces::phase("fetch")).await;
 
     let pending = plan.batches.iter_mut().filter(|batch| batch.is_pending());
     for (batch, (target, result)) in pending.zip(results) {

@@ -21,6 +21,7 @@ use super::batch::BatchState;
 use super::fetch::LargeFallback;
 use super::{SearchContext, SearchPlan, ShardBatch, agent, fetch, respond};
 use crate::routing::error::RequestError;
+use crate::routing::fan_out::limit_per_worker;
 use crate::routing::scope::ShardTarget;
 use atoll_core::search::bm25::KeywordSearch;
 use atoll_postgres::pool::ShardError;
@@ -86,12 +87,16 @@ pub(super) async fn collect(
     let needs_count = |batch: &ShardBatch| matches!(batch.state, BatchState::Planned);
 
     loop {
-        let counts = plan.batches.iter().filter(|batch| needs_count(batch)).map(async |batch| {
-            let counter = &BatchCounter { context, batch, keyword };
-            let count = |target, lsn_tracking, deadline| counter.count(target, lsn_tracking, deadline);
-            Box::pin(fetch::read_batch(context, batch, count)).await.1
-        });
-        let results = join_all(counts.map(Box::pin).collect::<Vec<_>>()).await;
+        let mut counts = Vec::new();
+        for batch in plan.batches.iter().filter(|batch| needs_count(batch)) {
+            let count = async move {
+                let counter = &BatchCounter { context, batch, keyword };
+                let count = |target, lsn_tracking, deadline| counter.count(target, lsn_tracking, deadline);
+                Box::pin(fetch::read_batch(context, batch, count)).await.1
+            };
+            counts.push((batch.worker(), count));
+        }
+        let results = join_all(limit_per_worker(counts)).await;
 
         for (batch, result) in plan.batches.iter_mut().filter(|batch| needs_count(batch)).zip(results) {
             match result {
