@@ -1,16 +1,15 @@
 //! Lists and counts the entries of one or more namespaces.
 
+use super::page_merger::{MergedPage, PageMerger};
 use super::{EntryReader, ReadOptions};
 use crate::routing::error::RequestError;
-use crate::routing::layout::{read_in_one_layout, split_scope_by_shard};
+use crate::routing::layout::read_in_one_layout;
 use crate::routing::namespace_selection;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use crate::traces;
 use atoll_core::filter;
-use atoll_fairness::MemorySize;
-use atoll_fairness::memory::Reservation;
 use atoll_postgres::sql::knn::SearchScope;
-use atoll_postgres::sql::list::{ListOrder, ListedEntry, PageQuery, SortField};
+use atoll_postgres::sql::list::{ListOrder, PageCursor, PageQuery, SortField};
 use atoll_postgres::sql::{list, read};
 use atoll_proto::api::entry::{CountEntriesRequest, EntryPage, ListEntriesRequest};
 use atoll_proto::api::filter::Filter;
@@ -26,10 +25,12 @@ const MAX_CONCURRENT_SHARDS: usize = 8;
 
 const ONE_SCOPE: &str = "specify exactly one of namespace, namespaces, prefix and \"all\": true";
 
-/// One page of entries from all shards, in list order.
-struct MergedPage {
-    entries: Vec<ListedEntry>,
-    has_more: bool,
+/// The next read of one shard's entries for a page.
+struct ShardRead {
+    target: ShardTarget,
+    selected: SearchScope,
+    /// The last entry of the shard's first read. `None` for that first read.
+    resume_after: Option<PageCursor>,
 }
 
 impl EntryReader {
@@ -85,7 +86,10 @@ impl EntryReader {
         Ok(EntryPage { entries, next_cursor })
     }
 
-    /// Reads `page` from each shard, and merges the results into fewer than `page.limit` entries.
+    /// Merges the shards' entries into a page of fewer than `page.limit` entries.
+    ///
+    /// Each shard first returns a little more than its even share of the page. A shard is read again
+    /// only if its further entries could be on the page.
     async fn merge_pages(
         &self,
         scope: &CollectionScope,
@@ -95,38 +99,54 @@ impl EntryReader {
     ) -> Result<MergedPage, RequestError> {
         debug_assert!(page.limit >= 2, "the limit includes the extra row that shows a next page");
 
-        let shards = self.split_by_shard(scope, selected)?;
-        let read = |(target, selected): (ShardTarget, SearchScope)| async move {
-            let selected = &selected;
-            self.read_shard(scope, &target, options, |target: ShardTarget| async move {
+        let shards = self.locate(scope, selected, options).await?;
+        let first_limit = first_read_limit(page.limit, shards.len());
+        let read = |shard: ShardRead| async move {
+            let selected = &shard.selected;
+            let page = &match &shard.resume_after {
+                Some(after) => PageQuery { after: Some(after), ..*page },
+                None => PageQuery { limit: first_limit, ..*page },
+            };
+
+            let read = self.read_shard(scope, &shard.target, options, |target: ShardTarget| async move {
                 list::page(&target.pool, &target.table, selected, page, options.deadline).await
-            })
-            .await
+            });
+            let entries = read.await?;
+            Ok((shard, entries))
         };
 
-        let mut merged = Vec::<ListedEntry>::new();
-        let mut page_size = 0;
-        let mut memory = Reservation::default();
-        for_each_shard(shards, read, |entries| {
-            merged.extend(entries.rows);
-            memory.absorb(entries.memory);
-            if page.order.descending {
-                merged.sort_by(|a, b| b.position.cmp(&a.position));
-            } else {
-                merged.sort_by(|a, b| a.position.cmp(&b.position));
+        let mut merger = PageMerger::new(page.limit as usize - 1, page.order.descending);
+        let mut unfinished = Vec::new();
+        let first_reads =
+            shards.into_iter().map(|(target, selected)| ShardRead { target, selected, resume_after: None });
+        for_each_shard(first_reads.collect(), read, |(shard, entries)| {
+            let may_have_more = first_limit < page.limit && entries.rows.len() == first_limit as usize;
+            if let Some(last) = entries.rows.last().filter(|_| may_have_more) {
+                unfinished.push((last.position.clone(), shard));
             }
-
-            let lengths = merged.iter().map(|listed| listed.entry.value.as_ref().map_or(0, String::len));
-            page_size = page_len(lengths.take(page.limit as usize - 1));
-            merged.truncate(page_size + 1);
-            memory.resize(merged.memory_bytes());
+            merger.add(entries);
         })
         .await?;
-        memory.hold_until_response();
 
-        let has_more = merged.len() > page_size;
-        merged.truncate(page_size);
-        Ok(MergedPage { entries: merged, has_more })
+        // The shards that stopped earliest come first, because their entries may fill the page.
+        unfinished.sort_by(|(a, _), (b, _)| merger.compare(a, b));
+        loop {
+            unfinished.retain(|(position, _)| merger.has_room_after(position));
+            if unfinished.is_empty() {
+                return Ok(merger.finish());
+            }
+
+            let mut next_reads = Vec::new();
+            for (position, shard) in unfinished.drain(..unfinished.len().min(MAX_CONCURRENT_SHARDS)) {
+                next_reads.push(ShardRead { resume_after: Some(position), ..shard });
+            }
+
+            for_each_shard(next_reads, read, |(_, mut entries)| {
+                merger.remove_repeated(&mut entries.rows);
+                merger.add(entries);
+            })
+            .await?;
+        }
     }
 
     /// Counts the matching entries of the requested namespaces, by default of all namespaces.
@@ -169,7 +189,7 @@ impl EntryReader {
         filter: Option<&filter::Expr>,
         options: &ReadOptions,
     ) -> Result<u64, RequestError> {
-        let shards = self.split_by_shard(scope, selected)?;
+        let shards = self.locate(scope, selected, options).await?;
         let read = |(target, selected): (ShardTarget, SearchScope)| async move {
             let selected = &selected;
             self.read_shard(scope, &target, options, |target: ShardTarget| async move {
@@ -182,24 +202,24 @@ impl EntryReader {
         for_each_shard(shards, read, |count| total += count).await?;
         Ok(total)
     }
+}
 
-    /// Authorizes the selected namespaces, and returns the shards that store them, each with its
-    /// part of the selection.
-    fn split_by_shard(
-        &self,
-        scope: &CollectionScope,
-        selected: &SearchScope,
-    ) -> Result<Vec<(ShardTarget, SearchScope)>, RequestError> {
-        let parts = split_scope_by_shard(scope, selected)?.into_iter();
-        Ok(parts.map(|(route, part)| (scope.shard_target(&self.workers, route), part)).collect())
+/// Returns the number of entries to read first from each of `shard_count` shards, for a page of `limit`.
+fn first_read_limit(limit: u32, shard_count: usize) -> u32 {
+    if shard_count <= MAX_CONCURRENT_SHARDS {
+        return limit;
     }
+
+    // If the entries are spread at random, a shard rarely has more than this on the page.
+    let even_share = limit.div_ceil(shard_count as u32);
+    (2 * even_share + 2).min(limit)
 }
 
 /// Runs `read` for each shard, at most [`MAX_CONCURRENT_SHARDS`] at a time, and passes the results
 /// to `merge` as they arrive. The first error cancels the other reads.
-async fn for_each_shard<T, F: Future<Output = Result<T, RequestError>>>(
-    mut shards: Vec<(ShardTarget, SearchScope)>,
-    read: impl Fn((ShardTarget, SearchScope)) -> F,
+async fn for_each_shard<S, T, F: Future<Output = Result<T, RequestError>>>(
+    mut shards: Vec<S>,
+    read: impl Fn(S) -> F,
     mut merge: impl FnMut(T),
 ) -> Result<(), RequestError> {
     let mut running = FuturesUnordered::new();
@@ -258,35 +278,9 @@ fn validate_filter(filter: Option<&Filter>) -> Result<Option<filter::Expr>, Requ
     filter.map(|filter| filter::check(filter, "/filter").map_err(RequestError::Invalid)).transpose()
 }
 
-/// Returns how many entries with these value lengths fit on a page. The page ends with the entry
-/// that reaches [`limits::MAX_PAGE_VALUE_BYTES`]. The SQL query also returns the entry after that
-/// one, which shows that there is a next page.
-fn page_len(lengths: impl Iterator<Item = usize>) -> usize {
-    let mut count = 0;
-    let mut bytes = 0;
-    for length in lengths {
-        if bytes >= limits::MAX_PAGE_VALUE_BYTES {
-            break;
-        }
-        count += 1;
-        bytes += length;
-    }
-
-    count
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn page_ends_at_the_value_byte_limit() {
-        let limit = limits::MAX_PAGE_VALUE_BYTES;
-        assert_eq!(page_len([0; 1_000].into_iter()), 1_000);
-        assert_eq!(page_len([limit, 0].into_iter()), 1);
-        assert_eq!(page_len([limit - 1, 1, 0].into_iter()), 2);
-        assert_eq!(page_len(std::iter::empty()), 0);
-    }
 
     #[test]
     fn order_needs_a_field_and_a_direction() {

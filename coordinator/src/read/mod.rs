@@ -5,10 +5,13 @@ mod backup;
 mod cursor;
 mod export;
 mod list;
+mod locate;
 mod namespaces;
+mod page_merger;
 
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::{FailoverWaiter, WaitPermit};
+use crate::routing::fan_out::limit_per_worker;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
 use crate::routing::worker_span;
@@ -116,14 +119,14 @@ impl EntryReader {
             ids.push(id.clone());
         }
 
-        let gets = by_shard.into_values().map(|(target, ids)| async move {
-            let ids = &ids;
-            self.read_shard(scope, &target, options, |target: ShardTarget| async move {
+        let mut gets = Vec::new();
+        for (target, ids) in by_shard.values() {
+            let get = self.read_shard(scope, target, options, move |target: ShardTarget| async move {
                 read::get(&target.pool, &target.table, ids, None, &request.include, options.deadline).await
-            })
-            .await
-        });
-        let entries = try_join_all(gets).await?.into_iter().flatten();
+            });
+            gets.push((target.pool.worker_id(), get));
+        }
+        let entries = try_join_all(limit_per_worker(gets)).await?.into_iter().flatten();
 
         let mut found: HashMap<(String, String), Entry> =
             entries.map(|entry| ((entry.namespace.clone(), entry.key.clone()), entry)).collect();

@@ -1,19 +1,40 @@
 //! Lists a collection's namespaces across all shards.
+//!
+//! The groups' namespace directories propose *candidates*: names with the shards that may hold them. Those
+//! shards confirm each name, because a directory also has names whose entries were deleted or have expired.
 
 use super::{EntryReader, ReadOptions};
+use crate::routing::directory::GroupLookup;
 use crate::routing::error::RequestError;
+use crate::routing::fan_out::limit_per_worker;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use crate::traces;
+use atoll_core::routing::ShardRoute;
 use atoll_core::routing::grants::AccessScope;
 use atoll_postgres::sql::list::PageCursor;
+use atoll_postgres::sql::namespace_directory::NameRange;
 use atoll_postgres::sql::read;
 use atoll_proto::api::entry::NamespacePage;
 use atoll_proto::types::limits;
-use atoll_proto::{CollectionName, Namespace};
-use futures::future::try_join_all;
+use atoll_proto::{CollectionName, Namespace, ShardId};
+use futures::future::{join_all, try_join_all};
 use std::collections::BTreeMap;
 use tracing::Instrument;
+
+/// Bounds the memory of a request that skips many empty namespaces.
+const MAX_CANDIDATES_PER_ROUND: usize = 4_000;
+
+/// Namespaces, each with the shards that may hold its entries.
+type LocatedNames<'a> = BTreeMap<String, Vec<&'a ShardRoute>>;
+
+/// The first candidates of a range of names.
+#[derive(Default)]
+struct Candidates<'a> {
+    names: LocatedNames<'a>,
+    /// The name up to which `names` is complete. `None` if it covers the whole range.
+    complete_through: Option<String>,
+}
 
 impl EntryReader {
     /// Returns one page of the non-empty namespaces that the request may access, in byte order.
@@ -64,23 +85,20 @@ impl EntryReader {
 
         // The extra row shows whether there is a next page.
         let fetch_limit = limit + 1;
-        let mut namespaces: Vec<String> = Vec::new();
-        let mut counts = BTreeMap::new();
+        let mut found = BTreeMap::new();
         for access in options.grant.scopes_with_prefix(prefix) {
-            let found = self.query_namespaces(scope, access, after.as_deref(), fetch_limit, options).await?;
-            let on_page = &found[..found.len().min(limit as usize - namespaces.len())];
-            if with_counts && !on_page.is_empty() {
-                counts.extend(self.count_by_namespace(scope, access, on_page, options).await?);
-            }
+            let wanted = fetch_limit - found.len() as u32;
+            found.extend(self.find_namespaces(scope, access, after.as_deref(), wanted, with_counts, options).await?);
 
-            namespaces.extend(found);
-            if namespaces.len() >= fetch_limit as usize {
+            if found.len() >= fetch_limit as usize {
                 break;
             }
         }
 
-        let has_more = namespaces.len() > limit as usize;
-        namespaces.truncate(limit as usize);
+        let has_more = found.len() > limit as usize;
+        let counts: BTreeMap<String, u64> = found.into_iter().take(limit as usize).collect();
+        let namespaces: Vec<String> = counts.keys().cloned().collect();
+
         let next_cursor = namespaces.last().filter(|_| has_more).map(|last| {
             let position = PageCursor { namespace: last.clone(), ..PageCursor::default() };
             self.cursor_signer.sign(&list_id, &position)
@@ -89,54 +107,153 @@ impl EntryReader {
         Ok(NamespacePage { namespaces, counts: with_counts.then_some(counts), next_cursor })
     }
 
-    /// Fetches up to `limit` namespaces after `after` from each shard that `access` covers, and
-    /// sorts them. A spread namespace is returned once.
-    async fn query_namespaces(
+    /// Returns the first non-empty namespaces of `access` after `after`: at least `wanted`, or else all.
+    /// Each has its number of entries if `with_counts` is true, and otherwise 0.
+    async fn find_namespaces(
         &self,
         scope: &CollectionScope,
         access: AccessScope<'_>,
         after: Option<&str>,
-        limit: u32,
-        options: &ReadOptions,
-    ) -> Result<Vec<String>, RequestError> {
-        let reads = scope.routes(access)?.iter().map(|route| async move {
-            let target = scope.shard_target(&self.workers, route);
-            self.read_shard(scope, &target, options, |target: ShardTarget| async move {
-                read::list_namespaces(&target.pool, &target.table, access, after, limit, options.deadline).await
-            })
-            .await
-        });
-
-        let mut namespaces: Vec<String> = try_join_all(reads).await?.into_iter().flatten().collect();
-        namespaces.sort_unstable();
-        namespaces.dedup();
-
-        Ok(namespaces)
-    }
-
-    /// Sums the entries of each of `namespaces` over the shards that `access` covers. A namespace
-    /// that was emptied after it was listed has the count 0.
-    async fn count_by_namespace(
-        &self,
-        scope: &CollectionScope,
-        access: AccessScope<'_>,
-        namespaces: &[String],
+        wanted: u32,
+        with_counts: bool,
         options: &ReadOptions,
     ) -> Result<BTreeMap<String, u64>, RequestError> {
-        let reads = scope.routes(access)?.iter().map(|route| async move {
-            let target = scope.shard_target(&self.workers, route);
-            self.read_shard(scope, &target, options, |target: ShardTarget| async move {
-                read::count_by_namespace(&target.pool, &target.table, namespaces, options.deadline).await
-            })
-            .await
-        });
-        let shard_counts = try_join_all(reads).await?;
+        let lookups = GroupLookup::for_access(scope, &self.workers, access)?;
+        let mut range = NameRange::new(access);
+        if let Some(after) = after {
+            range.skip_through(after);
+        }
 
-        let mut counts: BTreeMap<String, u64> = namespaces.iter().map(|name| (name.clone(), 0)).collect();
-        for (namespace, count) in shard_counts.into_iter().flatten() {
+        let mut found = BTreeMap::new();
+        let mut empty_count = 0;
+        loop {
+            // The rounds grow within a long run of empty namespaces.
+            let round_size = (wanted as usize - found.len() + empty_count).min(MAX_CANDIDATES_PER_ROUND);
+            let candidates = self.find_candidates(scope, &lookups, &range, round_size as u32, options).await?;
+
+            let mut confirmed = self.confirm(scope, &candidates.names, with_counts, options).await?;
+            empty_count += candidates.names.len() - confirmed.len();
+            found.append(&mut confirmed);
+
+            match candidates.complete_through {
+                Some(name) if found.len() < wanted as usize => range.skip_through(&name),
+                Some(_) | None => return Ok(found),
+            }
+        }
+    }
+
+    /// Returns at most `limit` candidates from the start of `range`.
+    async fn find_candidates<'a>(
+        &self,
+        scope: &CollectionScope,
+        lookups: &[GroupLookup<'a>],
+        range: &NameRange,
+        limit: u32,
+        options: &ReadOptions,
+    ) -> Result<Candidates<'a>, RequestError> {
+        let reads: Vec<_> =
+            lookups.iter().map(|lookup| self.read_directory(scope, lookup, range, limit, options)).collect();
+        let pages = join_all(reads).await;
+
+        let mut candidates = Candidates::default();
+        let mut uncovered = Vec::new();
+        for (lookup, page) in lookups.iter().zip(pages) {
+            let Some(page) = page else {
+                uncovered.extend(lookup.routes.iter().copied());
+                continue;
+            };
+
+            candidates.limit_to(page.truncated_after);
+            for (route, names) in lookup.routes.iter().copied().zip(page.names) {
+                match names {
+                    Some(names) => candidates.add(route, names),
+                    None => uncovered.push(route),
+                }
+            }
+        }
+
+        let mut scans = Vec::new();
+        for route in uncovered.iter().copied() {
+            let scan = async move {
+                let read = |target: ShardTarget| async move {
+                    read::list_namespaces(&target.pool, &target.table, range, limit, options.deadline).await
+                };
+                self.read_shard(scope, &scope.shard_target(&self.workers, route), options, read).await
+            };
+            scans.push((route.primary.worker, scan));
+        }
+
+        let scanned = try_join_all(limit_per_worker(scans)).await?;
+        for (route, names) in uncovered.into_iter().zip(scanned) {
+            candidates.limit_to(names.get(limit as usize - 1).cloned());
+            candidates.add(route, names);
+        }
+
+        candidates.truncate(limit as usize);
+        Ok(candidates)
+    }
+
+    /// Returns those of `namespaces` that have entries, each with its count if `with_counts` is true, and
+    /// otherwise with 0. A shard is asked only about the names that it may hold.
+    async fn confirm(
+        &self,
+        scope: &CollectionScope,
+        namespaces: &LocatedNames<'_>,
+        with_counts: bool,
+        options: &ReadOptions,
+    ) -> Result<BTreeMap<String, u64>, RequestError> {
+        let mut by_shard = BTreeMap::<ShardId, (ShardTarget, Vec<String>)>::new();
+        for (name, routes) in namespaces {
+            for route in routes {
+                let new_shard = || (scope.shard_target(&self.workers, route), Vec::new());
+                let (_, names) = by_shard.entry(route.shard).or_insert_with(new_shard);
+                names.push(name.clone());
+            }
+        }
+
+        let mut reads = Vec::new();
+        for (target, names) in by_shard.values() {
+            let read = move |target: ShardTarget| async move {
+                if with_counts {
+                    return read::count_by_namespace(&target.pool, &target.table, names, options.deadline).await;
+                }
+
+                let non_empty = read::filter_non_empty(&target.pool, &target.table, names, options.deadline).await?;
+                Ok(non_empty.into_iter().map(|name| (name, 0)).collect())
+            };
+            reads.push((target.pool.worker_id(), self.read_shard(scope, target, options, read)));
+        }
+
+        let mut counts = BTreeMap::new();
+        for (namespace, count) in try_join_all(limit_per_worker(reads)).await?.into_iter().flatten() {
             *counts.entry(namespace).or_default() += count;
         }
 
         Ok(counts)
+    }
+}
+
+impl<'a> Candidates<'a> {
+    fn add(&mut self, route: &'a ShardRoute, names: Vec<String>) {
+        for name in names {
+            self.names.entry(name).or_default().push(route);
+        }
+    }
+
+    /// Records that a source may have further names after `last_read`. `None` means that it has none.
+    fn limit_to(&mut self, last_read: Option<String>) {
+        self.complete_through = self.complete_through.take().into_iter().chain(last_read).min();
+    }
+
+    /// Keeps at most `limit` names, and only those that every source has reached.
+    fn truncate(&mut self, limit: usize) {
+        if self.names.len() > limit {
+            let last_kept = self.names.keys().nth(limit - 1).cloned();
+            self.limit_to(last_kept);
+        }
+
+        if let Some(last) = &self.complete_through {
+            self.names.retain(|name, _| name <= last);
+        }
     }
 }

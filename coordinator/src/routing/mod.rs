@@ -1,6 +1,7 @@
 //! Maps a request to shard tables, retries it across moves, resharding and failovers, and defines
 //! its errors.
 
+pub(crate) mod directory;
 pub mod error;
 pub mod failover_retry;
 pub(crate) mod fan_out;

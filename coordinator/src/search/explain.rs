@@ -4,6 +4,7 @@ use super::execute::{self, ExecutionResult, RowRef, SearchContext, SearchPlan, S
 use super::replicas::ReplicaReader;
 use super::{Searcher, hybrid, queries};
 use crate::routing::error::RequestError;
+use crate::routing::fan_out::limit_per_worker;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request;
@@ -116,7 +117,7 @@ async fn explain_ranking(
 
     let plan = match &result {
         Some(result) => &result.plan,
-        None => &execute::plan(context)?,
+        None => &execute::plan(context).await?,
     };
     let mut explanation = analyzed.unwrap_or_else(|| explain_plan(context, plan, &[], Vec::new()));
 
@@ -267,18 +268,20 @@ async fn add_pg_plans(
         .batches
         .iter()
         .flat_map(|batch| batch.shards.iter().enumerate().map(move |(table, shard)| (batch, table, shard)));
-    let requests = shards.map(|(batch, table, shard)| async move {
-        let candidates = batch.fetched().and_then(|fetched| fetched.candidates.as_ref());
-        let (mut knn_batch, _) = execute::build_knn_batch(context, plan, batch, batch.lead_target(), candidates);
-        knn_batch.tables = vec![knn_batch.tables.swap_remove(table)];
+    let requests = shards.map(|(batch, table, shard)| {
+        (batch.worker(), async move {
+            let candidates = batch.fetched().and_then(|fetched| fetched.candidates.as_ref());
+            let (mut knn_batch, _) = execute::build_knn_batch(context, plan, batch, batch.lead_target(), candidates);
+            knn_batch.tables = vec![knn_batch.tables.swap_remove(table)];
 
-        let analyze = analyze && batch.fetched().is_some() && !shard.fallback_timed_out;
-        let span = worker_span::sql("explain", &shard.target);
-        let pg_plan = knn::pg_plan(&shard.target.pool, &knn_batch, analyze, context.deadline).await;
-        (shard, span.finish(pg_plan))
+            let analyze = analyze && batch.fetched().is_some() && !shard.fallback_timed_out;
+            let span = worker_span::sql("explain", &shard.target);
+            let pg_plan = knn::pg_plan(&shard.target.pool, &knn_batch, analyze, context.deadline).await;
+            (shard, span.finish(pg_plan))
+        })
     });
 
-    for (shard, result) in join_all(requests.collect::<Vec<_>>()).await {
+    for (shard, result) in join_all(limit_per_worker(requests.collect())).await {
         let id = shard.target.route.shard;
         let Some(explained) = explanation.shards.iter_mut().find(|explained| explained.shard == id) else { continue };
 

@@ -7,6 +7,7 @@ mod ecosystem;
 mod failover;
 mod index_files;
 mod moves;
+mod namespaces;
 mod network;
 mod operations;
 mod reshard;

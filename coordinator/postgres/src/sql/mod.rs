@@ -12,6 +12,7 @@ pub mod idempotency;
 pub mod knn;
 pub mod list;
 pub mod matching_keys;
+pub mod namespace_directory;
 pub mod patch;
 pub mod read;
 pub mod reference;

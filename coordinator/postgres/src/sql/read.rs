@@ -2,6 +2,7 @@
 
 use super::filter::{push_condition, push_condition_for_path};
 use super::knn::{SearchScope, push_scope};
+use super::namespace_directory::NameRange;
 use super::wal_position::{LsnTracking, ReadOutput};
 use super::{row, wal_position};
 use crate::pool::pipeline;
@@ -11,11 +12,9 @@ use crate::pool::statement::SqlBuilder;
 use crate::pool::{ReservedRows, ShardError, WorkerPool};
 use crate::sql::ShardTable;
 use atoll_core::filter::Expr;
-use atoll_core::routing::grants::AccessScope;
 use atoll_core::search::plan::RowPath;
 use atoll_fairness::MemorySize;
 use atoll_proto::api::entry::{Entry, EntryId, IncludeField};
-use atoll_proto::types::name::namespace_prefix_end;
 use atoll_proto::{EntryKey, Namespace};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
@@ -155,25 +154,22 @@ pub async fn list_ids(
     Ok(query_decoded(pool, table, &sql, deadline, id).await?.hold_until_response())
 }
 
-/// Returns the non-empty namespaces in `scope` that sort after `after`, in byte order.
+/// Returns the first `limit` non-empty namespaces in `range`, in byte order.
 ///
 /// This is a loose index scan of the primary key, so its cost depends on the number of namespaces
 /// returned and not on the number of entries.
 pub async fn list_namespaces(
     pool: &WorkerPool,
     table: &ShardTable,
-    scope: AccessScope<'_>,
-    after: Option<&str>,
+    range: &NameRange,
     limit: u32,
     deadline: Instant,
 ) -> Result<Vec<String>, ShardError> {
     let quoted = table.quoted();
-    let (from, until) = name_range(scope);
 
     let mut sql = SqlBuilder::new("with recursive names as ((select namespace from ");
-    sql.push(&quoted).push(" where ").push(NOT_EXPIRED).push(" and namespace >= ").bind(from.to_owned());
-    sql.push(" and namespace < ").bind(until);
-    sql.push(" and namespace > ").bind(after.unwrap_or("").to_owned());
+    sql.push(&quoted).push(" where ").push(NOT_EXPIRED).push(" and namespace >= ").bind(range.from.clone());
+    sql.push(" and namespace < ").bind(range.until.clone());
     sql.push(" order by namespace limit 1) union all select (select t.namespace from ").push(&quoted);
     sql.push(" as t where ").push(NOT_EXPIRED).push(" and t.namespace > names.namespace and t.namespace < $2");
     sql.push(" order by t.namespace limit 1) from names where names.namespace is not null)");
@@ -181,6 +177,24 @@ pub async fn list_namespaces(
 
     let name = |row: &Row| row.try_get::<_, String>(0).map_err(|error| ShardError::from_postgres(pool.worker(), error));
     Ok(query_decoded(pool, table, &sql, deadline, name).await?.hold_until_response())
+}
+
+/// Returns those of `namespaces` that have an entry in this table, in no particular order.
+pub async fn filter_non_empty(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    namespaces: &[String],
+    deadline: Instant,
+) -> Result<Vec<String>, ShardError> {
+    let text = format!(
+        "select name from unnest($1::text[]) as name, \
+         lateral (select from {} where namespace = name and {NOT_EXPIRED} limit 1) as found",
+        table.quoted()
+    );
+    let statement = BoundStatement { text: &text, params: vec![&namespaces] };
+    let rows = pipeline::read(pool, table.read_access(), &get_settings(deadline), statement, deadline).await?;
+
+    rows.iter().map(|row| row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))).collect()
 }
 
 /// Returns the number of entries in each of `namespaces` that has any in this table.
@@ -199,15 +213,6 @@ pub async fn count_by_namespace(
         Ok((row.try_get(0)?, row.try_get::<_, i64>(1)?.unsigned_abs()))
     };
     rows.iter().map(|row| decode(row).map_err(|error| ShardError::from_postgres(pool.worker(), error))).collect()
-}
-
-/// Returns the half-open range of the names in `scope`.
-fn name_range(scope: AccessScope<'_>) -> (&str, String) {
-    match scope {
-        AccessScope::Namespace(name) => (name.as_str(), format!("{name}\u{1}")),
-        AccessScope::Prefix(prefix) => (prefix, namespace_prefix_end(prefix)),
-        AccessScope::All => ("", namespace_prefix_end("")),
-    }
 }
 
 /// Runs a read whose size depends on stored data, and decodes its rows as they arrive.

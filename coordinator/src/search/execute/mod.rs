@@ -8,6 +8,7 @@ mod agent;
 mod batch;
 mod candidates;
 mod fetch;
+mod locate;
 mod plan;
 mod rerank;
 mod respond;
@@ -85,7 +86,7 @@ pub(super) async fn search_with_restart(context: &SearchContext<'_>) -> Result<E
 /// single shards, requests more candidates, or switches to an exact scan, which is final.
 pub(crate) async fn search(context: &SearchContext<'_>) -> Result<ExecutionResult, RequestError> {
     let mut timer = PhaseTimer::new(context);
-    let mut plan = traces::phase("plan").in_scope(|| plan::plan(context))?;
+    let mut plan = plan::plan(context).instrument(traces::phase("plan")).await?;
     plan::check_capacity(context, &plan)?;
     timer.end(SearchPhase::Plan);
 

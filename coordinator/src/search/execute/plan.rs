@@ -1,8 +1,8 @@
 //! The plan phase: chooses each shard's strategy, and groups the shards into round trips.
 
+use super::locate::{LocatedShards, locate};
 use super::{RowRef, SearchContext, SearchQuery, ShardBatch};
 use crate::routing::error::RequestError;
-use crate::routing::layout::split_scope_by_shard;
 use crate::routing::scope::ShardTarget;
 use crate::search::samples::SelectivityEstimator;
 use atoll_core::search::params::SearchParams;
@@ -36,6 +36,8 @@ pub(crate) struct SearchPlan {
     /// The number of the current round, from 1.
     pub(super) round: u32,
     pub(crate) batches: Vec<ShardBatch>,
+    /// The number of shards that are in no batch, because they hold no namespace with the search's prefix.
+    skipped_shards: usize,
 }
 
 /// One shard's share of a search.
@@ -52,12 +54,19 @@ pub(crate) struct ShardSearch {
     pub(crate) has_stale_statistics: bool,
 }
 
-/// Plans a search. Does no I/O.
-pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestError> {
+/// Finds a search's shards, and plans their reads.
+pub(crate) async fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestError> {
+    let shards = locate(context).await?;
+
+    Ok(plan_shards(context, shards))
+}
+
+fn plan_shards(context: &SearchContext<'_>, shards: LocatedShards<'_>) -> SearchPlan {
     let SearchContext { searcher, scope, search, reader, .. } = context;
     debug_assert!(search.exclude.is_sorted(), "the excluded namespaces are sorted, for binary search");
 
-    let targets: Vec<_> = split_scope_by_shard(scope, &search.scope)?
+    let targets: Vec<_> = shards
+        .parts
         .into_iter()
         .map(|(route, search_scope)| (scope.shard_target(&searcher.workers, route), search_scope))
         .collect();
@@ -69,7 +78,15 @@ pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestErr
         SearchQuery::Vector(_) => None,
         SearchQuery::Keyword(keyword) => Some(keyword.weighted(&keyword.empty_statistics())),
     };
-    let mut plan = SearchPlan { params, prefilter, keyword_query, neighbours: 0, round: 1, batches: Vec::new() };
+    let mut plan = SearchPlan {
+        params,
+        prefilter,
+        keyword_query,
+        neighbours: 0,
+        round: 1,
+        batches: Vec::new(),
+        skipped_shards: shards.skipped,
+    };
 
     let estimator = searcher.samples.estimator(search.filter.as_deref(), scope.grant.namespaces());
     let shard_count = targets.len();
@@ -98,7 +115,7 @@ pub(crate) fn plan(context: &SearchContext<'_>) -> Result<SearchPlan, RequestErr
     }
 
     debug_assert_eq!(plan.shards().count(), shard_count, "each shard is in exactly one batch");
-    Ok(plan)
+    plan
 }
 
 /// Adds a shard to its group's open batch, or opens a new one if that is missing or full.
@@ -226,6 +243,11 @@ fn can_share_round_trip(context: &SearchContext<'_>, shard: &ShardSearch) -> boo
 impl SearchPlan {
     pub(crate) fn shards(&self) -> impl Iterator<Item = &ShardSearch> {
         self.batches.iter().flat_map(|batch| &batch.shards)
+    }
+
+    /// Returns the number of shards that the search covers, including those that need no read.
+    pub(super) fn covered_shard_count(&self) -> usize {
+        self.shards().count() + self.skipped_shards
     }
 
     /// Returns the query in the form that agents and PostgreSQL evaluate.

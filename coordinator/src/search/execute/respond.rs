@@ -29,7 +29,7 @@ pub(super) fn check_coverage(context: &SearchContext<'_>, plan: &mut SearchPlan)
     }
 
     let failures = shard_failures(plan);
-    let total = plan.shards().count();
+    let total = plan.covered_shard_count();
     let failed_batches = plan.batches.iter().filter(|batch| batch.error().is_some());
     let is_resharded = failed_batches
         .flat_map(|batch| &batch.shards)
@@ -72,7 +72,7 @@ pub(super) fn respond(
 
     let failures = shard_failures(plan);
     let failed = failures.len() as u32;
-    let total = plan.shards().count() as u32;
+    let total = plan.covered_shard_count() as u32;
 
     let has_all_matches = failures.is_empty() && !plan.shards().any(|shard| shard.fallback_timed_out);
     let complete = has_all_matches && !plan.shards().any(|shard| shard.has_stale_statistics);

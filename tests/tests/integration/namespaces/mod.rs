@@ -1,0 +1,4 @@
+//! Prefixes, pages and the namespace directory.
+
+mod directory;
+mod many_shards;
