@@ -78,8 +78,12 @@ class Cluster:
         """Runs a CLI command, and returns its standard output."""
         return subprocess.run(self.command(*arguments), check=True, stdout=subprocess.PIPE, text=True).stdout
 
-    def request(self, method, path, body=None):
-        headers = {"Content-Type": "application/json", "X-Timeout-Ms": str(TIMEOUT_MS)}
+    def request(self, method, path, body=None, timeout_ms=TIMEOUT_MS):
+        """Returns the JSON response. With `timeout_ms=None`, the request has its default deadline."""
+        headers = {"Content-Type": "application/json"}
+        if timeout_ms is not None:
+            headers["X-Timeout-Ms"] = str(timeout_ms)
+
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(self.url + path, data, headers, method=method)
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=90) as response:
