@@ -14,5 +14,6 @@ mod import_into_dropped_collection;
 mod namespace_quota;
 mod quorum_durability;
 mod reference_collections;
+mod row_storage;
 mod stale_etags;
 mod update_and_aliases;
