@@ -12,6 +12,7 @@
 
 use super::read::NOT_EXPIRED;
 use super::row;
+use super::write::set_excluded_content;
 use crate::pool::pipeline;
 use crate::pool::pipeline::BoundStatement;
 use crate::pool::session::ReadSettings;
@@ -374,10 +375,11 @@ pub async fn write_nothing(pool: &WorkerPool, table: &ShardTable, deadline: Inst
 
 fn sync_statement(table: &ShardTable) -> String {
     let quoted = table.quoted();
-    let (embedding_param, embedding_column, embedding_update) = if table.has_vectors() {
-        (format!(", $13::{}[]", table.vector_type()), ", embedding", ", embedding = excluded.embedding")
+    let set_content = set_excluded_content(table);
+    let (embedding_param, embedding_column) = if table.has_vectors() {
+        (format!(", $13::{}[]", table.vector_type()), ", embedding")
     } else {
-        (String::new(), "", "")
+        (String::new(), "")
     };
 
     format!(
@@ -394,10 +396,9 @@ fn sync_statement(table: &ShardTable) -> String {
          select namespace, key, value, metadata, array(select jsonb_array_elements_text(tags)), version, created_at, \
          updated_at, expires_at, ttl_seconds{embedding_column} from input \
          order by namespace collate \"C\", key collate \"C\" \
-         on conflict (namespace, key) do update set value = excluded.value, metadata = excluded.metadata, \
-         tags = excluded.tags, version = excluded.version, created_at = excluded.created_at, \
-         updated_at = excluded.updated_at, expires_at = excluded.expires_at, \
-         ttl_seconds = excluded.ttl_seconds{embedding_update}"
+         on conflict (namespace, key) do update set {set_content}, version = excluded.version, \
+         created_at = excluded.created_at, updated_at = excluded.updated_at, expires_at = excluded.expires_at, \
+         ttl_seconds = excluded.ttl_seconds"
     )
 }
 

@@ -4,7 +4,7 @@ select namespace, key, value, metadata, tags{embedding}, {version}, created_at, 
   from {rows}
  order by namespace collate "C", key collate "C"
     on conflict (namespace, key) do update
-   set value = excluded.value, metadata = excluded.metadata, tags = excluded.tags{set_embedding},
+   set {set_content},
        version = case when e.expires_at <= now() then 1 else e.version + {changed}::int end,
        updated_at = case when {changed} then now() else e.updated_at end,
        expires_at = excluded.expires_at,

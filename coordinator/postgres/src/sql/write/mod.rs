@@ -7,7 +7,7 @@
 
 mod statements;
 
-pub(super) use statements::{ReplacePolicy, merge, restore};
+pub(super) use statements::{ReplacePolicy, merge, restore, set_excluded_content};
 
 use super::idempotency::{IdempotentOutcome, IdempotentPart, UnitOutcome, write_on_session};
 use super::row::{encode_ttl, etag};

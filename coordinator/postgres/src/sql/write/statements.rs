@@ -75,7 +75,7 @@ pub(crate) fn merge(table: &ShardTable, rows: &str, policy: ReplacePolicy) -> St
         table = table.quoted(),
         rows = rows,
         embedding = if_vectors(table, ", embedding"),
-        set_embedding = if_vectors(table, ", embedding = excluded.embedding"),
+        set_content = set_excluded_content(table),
         version = version,
         changed = changed,
         condition = condition,
@@ -93,7 +93,7 @@ pub(crate) fn restore(table: &ShardTable, rows: &str) -> String {
         table = table.quoted(),
         rows = rows,
         embedding = if_vectors(table, ", embedding"),
-        set_embedding = if_vectors(table, ", embedding = excluded.embedding"),
+        set_content = set_excluded_content(table),
         not_expired = NOT_EXPIRED,
     )
 }
@@ -126,12 +126,50 @@ pub(super) fn update_statement(table: &ShardTable, rule: WriteRule) -> String {
         include_str!("update.sql"),
         input = input_rows(table),
         table = table.quoted(),
-        set_embedding =
-            if_vectors(table, ", embedding = case when i.keeps_vector then e.embedding else i.embedding end"),
+        set_content = set_input_content(table),
         changed = changed,
         condition = condition,
         outcome_code = OUTCOME_CODE,
     )
+}
+
+/// Returns the assignments that give the row `e` the content of an upsert's proposed row.
+pub(crate) fn set_excluded_content(table: &ShardTable) -> String {
+    let embedding = table.has_vectors().then_some("embedding");
+    let columns = ["value", "metadata", "tags"].into_iter().chain(embedding);
+
+    let assignments: Vec<String> =
+        columns.map(|column| set_if_changed(column, &format!("excluded.{column}"))).collect();
+    assignments.join(", ")
+}
+
+/// Returns the assignments that give the row `e` the content of the input row `i`.
+fn set_input_content(table: &ShardTable) -> String {
+    let columns = ["value", "metadata", "tags"];
+    let mut assignments = Vec::from(columns.map(|column| set_if_changed(column, &format!("i.{column}"))));
+
+    if let Some(dimensions) = table.settings.dimensions {
+        // Unless both branches have the column's exact type, PostgreSQL casts the result, which copies it.
+        assignments.push(format!(
+            "embedding = case when i.keeps_vector or {} then e.embedding else i.embedding::{}({dimensions}) end",
+            is_identical("e.embedding", "i.embedding"),
+            table.vector_type()
+        ));
+    }
+
+    assignments.join(", ")
+}
+
+/// Returns an assignment to a column of the row `e`. PostgreSQL reuses an out-of-line value only if it is
+/// assigned the stored datum itself, and writes an equal one to the TOAST table again.
+fn set_if_changed(column: &str, new: &str) -> String {
+    let old = format!("e.{column}");
+    format!("{column} = case when {} then {old} else {new} end", is_identical(&old, new))
+}
+
+/// Returns a comparison of 2 values by their bytes. For `=`, `1.0` equals `1`, and `-0` equals `0`.
+fn is_identical(left: &str, right: &str) -> String {
+    format!("row({left})::record *= row({right})::record")
 }
 
 /// Returns a statement that locks the rows of both steps in ID order. Each step orders only its own

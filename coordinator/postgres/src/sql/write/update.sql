@@ -8,7 +8,7 @@ found as (
        for update of e),
 written as (
     update {table} as e
-       set value = i.value, metadata = i.metadata, tags = i.tags{set_embedding},
+       set {set_content},
            version = e.version + {changed}::int,
            updated_at = case when {changed} then now() else e.updated_at end,
            expires_at = i.expires_at,
