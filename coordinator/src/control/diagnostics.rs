@@ -229,6 +229,7 @@ impl Diagnostics {
             stale_copies: stale_copies.collect(),
             moves: moves.collect(),
             certificates: certificates.collect(),
+            unexpired_api_keys: catalog.unexpired_key_count(now.as_secs() as i64),
             coordinator_disk: self.disk_space(),
             shared_cache_failure: self.shared_cache.as_ref().and_then(SharedCache::failure),
             shard_rows: shared_shards.filter_map(row_count).collect(),

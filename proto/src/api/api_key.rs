@@ -205,7 +205,7 @@ pub struct RecoverKeyRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyList {
-    /// All keys, including expired ones, oldest first.
+    /// All keys, oldest first. An expired key is listed until the next key is created.
     pub keys: Vec<KeyInfo>,
 }
 

@@ -124,6 +124,8 @@ pub enum FindingCode {
     BaseBackupDamaged,
     /// A TLS certificate expires soon.
     CertificateExpiring,
+    /// The number of unexpired API keys is close to its limit.
+    ApiKeysNearLimit,
     /// The row counts and sizes of a worker's tables are out of date.
     StatisticsStale,
     /// The creation, change or removal of a collection has not been applied on every worker yet.

@@ -238,7 +238,7 @@ pub enum CatalogCommand {
         /// The end of the window, in Unix seconds.
         until_s: i64,
     },
-    /// Creates an API key.
+    /// Creates an API key, and removes the expired ones.
     CreateKey {
         /// The key that authenticated the request, or `None` if authentication was off. Checked
         /// again on apply, because keys may have changed since the request arrived.

@@ -256,7 +256,7 @@ pub enum CommandRejection {
     NoSuchKey { id: KeyId },
     #[error("key {id} already exists; retry the request")]
     KeyTaken { id: KeyId },
-    #[error("the cluster has the maximum number of API keys; remove expired ones (see `atoll key list`)")]
+    #[error("the cluster has the maximum number of unexpired API keys; remove unused ones (see `atoll key list`)")]
     TooManyKeys,
     #[error("SQL login {name} already exists; choose another name, or run: atoll sql revoke {name}")]
     SqlLoginTaken { name: SqlLoginName },

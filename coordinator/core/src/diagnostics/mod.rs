@@ -105,6 +105,8 @@ pub struct ClusterHealth {
     /// The certificates that this coordinator presents or trusts: the setting's name, and the
     /// seconds until expiry.
     pub certificates: Vec<(&'static str, u64)>,
+    /// The number of API keys that have not expired.
+    pub unexpired_api_keys: usize,
     /// The space on the file system of this coordinator's catalog. `None` if unknown.
     pub coordinator_disk: Option<DiskSpace>,
     /// The shared cache's address and connection error. `None` if the cache works or is not
@@ -177,6 +179,7 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
         findings.extend(resources::certificate_finding(setting, *seconds_left));
     }
 
+    findings.extend(resources::api_keys_finding(cluster.unexpired_api_keys));
     findings.extend(cluster.coordinator_disk.and_then(resources::coordinator_disk_finding));
     findings.extend(cluster.shared_cache_failure.as_deref().map(unused_cache_finding));
 

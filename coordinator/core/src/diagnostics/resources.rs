@@ -1,7 +1,8 @@
-//! Findings about disks and expiring certificates. The corresponding alerts in
+//! Findings about disks, expiring certificates and the number of API keys. The corresponding alerts in
 //! `deploy/monitoring/rules/alerts.yml` use the same thresholds.
 
 use super::worker_health::WorkerHealth;
+use atoll_proto::api::api_key::MAX_API_KEYS;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use atoll_proto::internal::agent::DiskSpace;
 
@@ -10,6 +11,8 @@ const MIN_FREE_PERCENT: u64 = 10;
 /// A certificate that expires within this time is reported.
 const EXPIRY_THRESHOLD_SECONDS: u64 = 14 * DAY_SECONDS;
 const DAY_SECONDS: u64 = 86_400;
+/// This many unexpired API keys are reported.
+const API_KEYS_THRESHOLD: usize = MAX_API_KEYS / 10 * 9;
 
 /// Reports a managed server whose disk is nearly full.
 pub(super) fn disk_finding(worker: &WorkerHealth) -> Option<Finding> {
@@ -87,6 +90,18 @@ pub(super) fn certificate_finding(setting: &str, seconds_left: u64) -> Option<Fi
             "the certificate in {setting} expires in {remaining}: new connections that depend on it will then fail"
         ),
         action: "replace the certificate and send SIGHUP to the coordinator".to_owned(),
+    })
+}
+
+/// Reports a cluster that will soon reject new API keys.
+pub(super) fn api_keys_finding(unexpired_keys: usize) -> Option<Finding> {
+    (unexpired_keys >= API_KEYS_THRESHOLD).then(|| Finding {
+        severity: Severity::Warning,
+        code: FindingCode::ApiKeysNearLimit,
+        subject: "API keys".to_owned(),
+        detail: format!("the cluster has {unexpired_keys} unexpired API keys, and rejects new ones at {MAX_API_KEYS}"),
+        action: "remove unused keys with `atoll key remove ID`, or create keys with a shorter `--expires-in`"
+            .to_owned(),
     })
 }
 

@@ -25,6 +25,7 @@ fn worker(name: &str) -> WorkerHealth {
 
 fn healthy() -> ClusterHealth {
     ClusterHealth {
+        unexpired_api_keys: 8_999,
         has_leader: true,
         groups: (2, 2),
         placed_shards: (12, 12),
@@ -70,6 +71,7 @@ fn catalog_problems_are_reported() {
     let down = vec![(2, "http://b".to_owned())];
     for (cluster, code) in [
         (ClusterHealth { has_leader: false, ..healthy() }, FindingCode::NoLeader),
+        (ClusterHealth { unexpired_api_keys: 9_000, ..healthy() }, FindingCode::ApiKeysNearLimit),
         (ClusterHealth { coordinators_down: down, ..healthy() }, FindingCode::CoordinatorDown),
         (ClusterHealth { groups: (1, 2), placed_shards: (0, 12), ..healthy() }, FindingCode::NotPlaced),
         (ClusterHealth { placed_shards: (11, 12), ..healthy() }, FindingCode::NotPlaced),

@@ -94,7 +94,8 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
     let route = route.unwrap_or("none");
     let caller = catalog_check.and_then(|()| caller.map_err(|denied| Box::new(Problem::from(denied))));
     let verified_key = if caller.is_ok() { key } else { None };
-    let claimant = Claimant::new(&app.node.routing_table().catalog, verified_key, access);
+    let now_s = Timestamp::now().as_second();
+    let claimant = Claimant::new(&app.node.routing_table().catalog, verified_key, access, now_s);
     let memory = app.admission.memory.begin_request(claimant);
 
     let response = match caller {

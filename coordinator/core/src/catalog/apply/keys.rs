@@ -9,7 +9,13 @@ use crate::catalog::{Catalog, CommandOutcome, CommandRejection};
 use atoll_proto::api::api_key::{KeyId, MAX_API_KEYS};
 
 impl Catalog {
-    /// Adds a key on behalf of `caller`, which is not checked for the first key.
+    /// Returns the number of keys that count towards [`MAX_API_KEYS`].
+    pub fn unexpired_key_count(&self, now_s: i64) -> usize {
+        self.keys.values().filter(|key| !key.is_expired(now_s)).count()
+    }
+
+    /// Adds a key on behalf of `caller`, which is not checked for the first key. Removes the keys that had expired
+    /// when the new one was created.
     pub(super) fn create_key(&mut self, caller: Option<KeyId>, id: KeyId, key: ApiKey) -> CommandOutcome {
         match self.keys.get(&id) {
             // The command was retried.
@@ -24,10 +30,13 @@ impl Catalog {
         if self.keys.is_empty() && !key.is_permanent_admin() {
             return CommandOutcome::Rejected(CommandRejection::FirstKeyNotAdmin);
         }
-        if self.keys.len() >= MAX_API_KEYS {
+
+        let now_s = key.created_s;
+        if self.unexpired_key_count(now_s) >= MAX_API_KEYS {
             return CommandOutcome::Rejected(CommandRejection::TooManyKeys);
         }
 
+        self.keys.retain(|_, other| !other.is_expired(now_s));
         self.keys.insert(id, key);
         debug_assert!(self.keys.values().any(ApiKey::is_permanent_admin), "some admin key never expires");
         CommandOutcome::Done

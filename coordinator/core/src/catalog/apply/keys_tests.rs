@@ -138,13 +138,32 @@ fn namespace_scoped_key_cannot_manage_keys() {
     assert_eq!(remove_as(&mut catalog, 1, 1, false), last, "no remaining key could create keys");
 }
 
+/// Reaches the limit with keys that expire at the time 200. The catalog must have only key 1.
+fn fill_with_expiring_keys(catalog: &mut Catalog) {
+    let ids = (2..=MAX_API_KEYS as u64).map(KeyId::from_u64);
+    catalog.keys.extend(ids.map(|id| (id, key(KeyAccess::Read, Some(200)))));
+}
+
+#[test]
+fn expired_keys_do_not_count_towards_the_limit() {
+    let mut catalog = Catalog::default();
+    create(&mut catalog, 1, key(KeyAccess::Admin, None));
+    fill_with_expiring_keys(&mut catalog);
+
+    let id = MAX_API_KEYS as u64 + 1;
+    let created_at = |created_s| ApiKey { created_s, ..key(KeyAccess::Read, None) };
+    assert_eq!(create(&mut catalog, id, created_at(199)), CommandOutcome::Rejected(CommandRejection::TooManyKeys));
+    assert_eq!(catalog.keys.len(), MAX_API_KEYS);
+
+    assert_eq!(create(&mut catalog, id, created_at(200)), CommandOutcome::Done);
+    assert_eq!(Vec::from_iter(catalog.keys.into_keys()), [1, id].map(KeyId::from_u64));
+}
+
 #[test]
 fn key_recovery_needs_no_caller_and_ignores_key_limit() {
     let mut catalog = Catalog::default();
     create(&mut catalog, 1, key(KeyAccess::Admin, None));
-    for id in 2..=MAX_API_KEYS as u64 {
-        create(&mut catalog, id, key(KeyAccess::Read, Some(200)));
-    }
+    fill_with_expiring_keys(&mut catalog);
     let one_more = MAX_API_KEYS as u64 + 1;
     assert_eq!(
         create(&mut catalog, one_more, key(KeyAccess::Admin, None)),
