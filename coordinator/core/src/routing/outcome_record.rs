@@ -4,8 +4,10 @@
 //! *part* is a set of units that one transaction executed. Resharding copies a record to all
 //! targets and unites the records of merged shards, so a unit's shard always has the unit's part.
 
-use serde::{Deserialize, Serialize};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use std::collections::BTreeMap;
+use std::iter::repeat_n;
 
 /// The smallest share of a request that is routed: an entry's index in the request, or a key bucket
 /// if the request applies to a namespace. Lists of units are in ascending order.
@@ -14,14 +16,17 @@ pub type Unit = u32;
 /// The executed parts of one request, by their first unit. It is stored as a JSON object, so
 /// PostgreSQL's `||` unites two records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
+#[serde(transparent, bound(deserialize = "T: DeserializeOwned"))]
 pub struct OutcomeRecord<T>(BTreeMap<Unit, ExecutedPart<T>>);
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A part is stored as a string that contains JSON. As nested `jsonb`, it would take 3 times the space.
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct ExecutedPart<T> {
     /// The first and the last unit of each run of consecutive units.
     units: Vec<[Unit; 2]>,
-    values: Vec<T>,
+    /// The length and the value of each run of equal values. The entries that one transaction creates all have
+    /// the same outcome.
+    values: Vec<(usize, T)>,
 }
 
 /// The recorded outcome of some of the units that were sent to a shard.
@@ -35,14 +40,16 @@ pub struct Replay<T> {
     pub missing: Vec<Unit>,
 }
 
-impl<T> OutcomeRecord<T> {
+impl<T: Clone + PartialEq> OutcomeRecord<T> {
     /// Returns the record of one part. The n-th value belongs to the n-th unit.
     ///
     /// A count is a single value, so it belongs to the first unit. The request's total then stays
     /// the same however the units are distributed later.
-    pub fn of_part(units: &[Unit], values: Vec<T>) -> Self {
-        let runs = units.chunk_by(|unit, next| unit + 1 == *next).map(|run| [run[0], run[run.len() - 1]]);
-        let part = ExecutedPart { units: runs.collect(), values };
+    pub fn of_part(units: &[Unit], values: &[T]) -> Self {
+        let unit_runs = units.chunk_by(|unit, next| unit + 1 == *next).map(|run| [run[0], run[run.len() - 1]]);
+        let value_runs = values.chunk_by(T::eq).map(|run| (run.len(), run[0].clone()));
+
+        let part = ExecutedPart { units: unit_runs.collect(), values: value_runs.collect() };
         Self(units.first().map(|first| (*first, part)).into_iter().collect())
     }
 
@@ -50,7 +57,7 @@ impl<T> OutcomeRecord<T> {
     pub fn replay(self, units: &[Unit]) -> Option<Replay<T>> {
         let mut executed: BTreeMap<Unit, Option<T>> = BTreeMap::new();
         for part in self.0.into_values() {
-            let mut values = part.values.into_iter();
+            let mut values = part.values.into_iter().flat_map(|(length, value)| repeat_n(value, length));
             let part_units = part.units.into_iter().flat_map(|[first, last]| first..=last);
             executed.extend(part_units.map(|unit| (unit, values.next())));
         }
@@ -59,6 +66,21 @@ impl<T> OutcomeRecord<T> {
             units.iter().copied().partition(|unit| executed.contains_key(unit));
         let values = covered.iter().filter_map(|unit| executed.remove(unit).flatten()).collect();
         (!covered.is_empty()).then_some(Replay { covered, values, missing })
+    }
+}
+
+impl<T: Serialize> Serialize for ExecutedPart<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let text = serde_json::to_string(&(&self.units, &self.values)).map_err(ser::Error::custom)?;
+        serializer.serialize_str(&text)
+    }
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for ExecutedPart<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let (units, values) = serde_json::from_str(&text).map_err(de::Error::custom)?;
+        Ok(Self { units, values })
     }
 }
 
@@ -77,7 +99,7 @@ mod tests {
     type StoredRecord = Map<String, Value>;
 
     fn store(units: &[Unit], values: Vec<u64>) -> StoredRecord {
-        serde_json::from_str(&serde_json::to_string(&OutcomeRecord::of_part(units, values)).unwrap()).unwrap()
+        serde_json::from_str(&serde_json::to_string(&OutcomeRecord::of_part(units, &values)).unwrap()).unwrap()
     }
 
     fn replay(stored: &StoredRecord, units: &[Unit]) -> Option<Replay<u64>> {
@@ -86,8 +108,15 @@ mod tests {
 
     #[test]
     fn part_is_stored_under_its_first_unit_with_runs_of_units() {
-        let expected = json!({"2": {"units": [[2, 4], [7, 7]], "values": [9]}});
+        let expected = json!({"2": "[[[2,4],[7,7]],[[1,9]]]"});
         assert_eq!(Value::Object(store(&[2, 3, 4, 7], vec![9])), expected);
+    }
+
+    #[test]
+    fn equal_values_are_stored_once_and_replayed_for_each_unit() {
+        let stored = store(&[0, 1, 2, 3, 4], vec![7, 7, 7, 8, 7]);
+        assert_eq!(stored["0"], "[[[0,4]],[[3,7],[1,8],[1,7]]]");
+        assert_eq!(replay(&stored, &[1, 2, 3, 4]).unwrap().values, [7, 7, 8, 7]);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use tokio_postgres::types::{Json, ToSql, Type};
 /// If several rows have the same ID, the last one wins. No row keeps its stored vector.
 /// `WriteRow::restored` must be set on all rows or on none.
 ///
-/// `batch_id` must be unique to these rows. A retry with the same ID changes nothing if the first
+/// `batch_id` must be 32 random hexadecimal digits. A retry with the same ID changes nothing if the first
 /// attempt committed within the last 24 hours, so it cannot overwrite later writes.
 pub async fn import(
     pool: &WorkerPool,
@@ -160,7 +160,7 @@ fn merge_statement(table: &ShardTable, extra_columns: &str, merge: impl Fn(&Shar
     );
 
     format!(
-        "with noted as (insert into {} (key, request_hash) values ('batch:' || $1::text, '') \
+        "with noted as (insert into {} (key, request_hash) values ($1::text::uuid, '') \
          on conflict (key) do nothing \
          returning key), merged as ({} returning key) select count(*) from merged",
         table.idempotency_table(),

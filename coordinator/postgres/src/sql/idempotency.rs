@@ -1,9 +1,9 @@
 //! Makes writes with an `Idempotency-Key` safe to retry. Each shard's idempotency table has 2
 //! kinds of rows, which agents delete after 24 hours:
 //!
-//! - `done:` holds a request's [`OutcomeRecord`]. Each part of the request adds its outcome in the
+//! - A request's row holds its [`OutcomeRecord`]. Each part of the request adds its outcome in the
 //!   transaction that executes it. A retry returns the recorded outcomes and writes nothing.
-//! - `batch:` records a committed import batch (see `copy.rs`).
+//! - A row with a random key and no outcome records a committed import batch (see `copy.rs`).
 //!
 //! A write depends only on the shards that hold its entries. A key that is reused for another request
 //! is therefore detected only on the shards that both requests write to.
@@ -25,15 +25,17 @@ use tokio_postgres::{Error, Row};
 /// The SQL expression for an outcome's key. `$2` is the name of the collection's table in this shard, and the
 /// argument is an expression for [`IdempotentRequest::key`].
 ///
+/// The key is the first half of a SHA-256 hash, so a client cannot produce the key of another client's record.
 /// The table's comment contains the collection ID, so a recreated collection does not inherit
 /// outcomes. The schema name is left out, because it changes when the shard and its outcomes move.
 macro_rules! outcome_key {
     ($request_key:literal) => {
         concat!(
-            "format('done:%s:%s', (select description from pg_description where objoid = $2::text::regclass \
+            "left(encode(sha256(convert_to(format('%s:%s', \
+             (select description from pg_description where objoid = $2::text::regclass \
              and classoid = 'pg_class'::regclass and objsubid = 0), ",
             $request_key,
-            ")"
+            "), 'UTF8')), 'hex'), 32)::uuid"
         )
     };
 }
@@ -42,6 +44,9 @@ macro_rules! outcome_key {
 const OUTCOME_KEY: &str = outcome_key!("$1::text");
 /// The key of the request in the column `name`.
 const NAMED_OUTCOME_KEY: &str = outcome_key!("name");
+
+/// The length of [`IdempotentRequest::fingerprint`]. It is compared only with the requests that have the same key.
+pub const FINGERPRINT_BYTES: usize = 8;
 
 /// Identifies a request across retries.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +83,7 @@ pub enum IdempotentOutcome<T> {
 }
 
 /// The outcome of one unit, or a count for all units of a part.
-pub(crate) trait UnitOutcome: Serialize + Clone + Debug + Sync {
+pub(crate) trait UnitOutcome: Serialize + Clone + PartialEq + Debug + Sync {
     /// Returns false if the unit had no effect and a retry must execute it again. Always true for a
     /// count.
     fn is_final(&self) -> bool {
@@ -166,7 +171,7 @@ pub(super) async fn write_on_session<T: UnitOutcome + DeserializeOwned + Send>(
 /// Begins the transaction and, if there is an idempotency key, inserts or locks the request's record.
 /// If the record covers any of the units, ends the transaction and returns their outcome. Returns
 /// `None` if the caller should execute the write. Concurrent duplicates wait for the row lock.
-pub(super) async fn begin_or_replay<T: DeserializeOwned + Debug + Send + Sync>(
+pub(super) async fn begin_or_replay<T: UnitOutcome + DeserializeOwned + Send>(
     session: &WorkerSession,
     transaction: &TransactionSpec,
     table: &ShardTable,
@@ -239,9 +244,9 @@ fn final_record<T: UnitOutcome>(units: &[Unit], values: &[T]) -> Json<OutcomeRec
 
     let is_final = |index: &usize| values.get(*index).is_none_or(T::is_final);
     let final_units: Vec<Unit> = (0..units.len()).filter(is_final).map(|index| units[index]).collect();
-    let final_values = values.iter().filter(|value| value.is_final()).cloned().collect();
+    let final_values: Vec<T> = values.iter().filter(|value| value.is_final()).cloned().collect();
 
-    Json(OutcomeRecord::of_part(&final_units, final_values))
+    Json(OutcomeRecord::of_part(&final_units, &final_values))
 }
 
 /// Deletes the record that [`begin_or_replay`] has inserted, unless it holds another part's outcome, and commits.

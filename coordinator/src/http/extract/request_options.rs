@@ -8,7 +8,7 @@ use crate::read::ReadOptions;
 use crate::write::{Precondition, WriteOptions, WriteSession};
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::NamespaceGrant;
-use atoll_postgres::sql::idempotency::IdempotentRequest;
+use atoll_postgres::sql::idempotency::{FINGERPRINT_BYTES, IdempotentRequest};
 use atoll_proto::ETag;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::types::limits;
@@ -108,7 +108,7 @@ impl RequestOptions {
             digest.update(part);
         }
 
-        Some(IdempotentRequest { key, fingerprint: digest.finalize().to_vec() })
+        Some(IdempotentRequest { key, fingerprint: digest.finalize()[..FINGERPRINT_BYTES].to_vec() })
     }
 
     /// Returns the client's deadline, or `fallback` from now. For operations that need longer than

@@ -1,11 +1,11 @@
-//! Verifies that a write and its idempotency record commit together, although the commit is sent before the
-//! server has stored the record.
+//! Verifies the atomicity and the size of idempotency records.
 
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::api::entries::entry_path;
 use cluster_tests::cluster::sql;
 use cluster_tests::{Cluster, ClusterOptions};
+use futures::{StreamExt, stream};
 use http::Method;
 use serde_json::json;
 
@@ -13,6 +13,15 @@ use serde_json::json;
 const CREATE_CANCEL: &str = "create function public.cancel() returns trigger language plpgsql as \
     $$ begin raise query_canceled; end $$";
 
+const RECORDS_TABLE: &str = "s0000_g1._idempotency";
+/// The size of a record with its index entries, as `atoll plan` assumes it.
+const MAX_RECORD_BYTES: u64 = 250;
+/// These writes allocate the pages that a table of any size has, such as the indexes' roots.
+const WARM_UP_WRITES: u64 = 500;
+const KEYED_WRITES: u64 = 3_000;
+const WRITERS: usize = 4;
+
+/// The commit is sent before the server has stored the record.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_is_rolled_back_if_its_outcome_cannot_be_recorded() {
     let cluster = Cluster::start(ClusterOptions::new("idempotency_record").workers(1).shards(1)).await;
@@ -41,4 +50,44 @@ async fn write_is_rolled_back_if_its_outcome_cannot_be_recorded() {
     }
 
     cluster.finish(&[r#""code":"deadline-exceeded""#]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn record_is_small_for_any_key_and_for_a_batch() {
+    let cluster = Cluster::start(ClusterOptions::new("idempotency_size").shards(1)).await;
+    let client = &cluster.client();
+    let dsn = cluster.layout().workers[0].owner_dsn();
+    client.put("/v1/collections/notes", &json!({"durability": "ephemeral"})).await.expect(201);
+
+    let write = |number: u64| async move {
+        let request = if number.is_multiple_of(100) {
+            let entries = Vec::from_iter((0..100).map(|i| json!({"namespace": "n", "key": format!("{number}-{i}")})));
+            client.request(Method::POST, "/v1/collections/notes/entries").json(&json!({"entries": entries}))
+        } else {
+            client.request(Method::PUT, &entry_path("notes", "n", &number.to_string())).json(&json!({"value": "v"}))
+        };
+
+        let response = request.header("idempotency-key", format!("{number:0>255}")).send().await;
+        assert!(matches!(response.status, 200 | 201), "{}", response.text());
+    };
+
+    stream::iter(0..WARM_UP_WRITES).for_each_concurrent(WRITERS, write).await;
+    let initial_bytes = records_bytes(&dsn).await;
+
+    stream::iter(WARM_UP_WRITES..KEYED_WRITES).for_each_concurrent(WRITERS, write).await;
+
+    let count = sql::rows(&dsn, &format!("select count(*) from {RECORDS_TABLE}")).await;
+    assert_eq!(count, [KEYED_WRITES.to_string()]);
+
+    let record_bytes = (records_bytes(&dsn).await - initial_bytes) / (KEYED_WRITES - WARM_UP_WRITES);
+    println!("a record takes {record_bytes} bytes");
+    assert!(record_bytes <= MAX_RECORD_BYTES, "a record takes {record_bytes} bytes");
+
+    cluster.finish(&[]).await;
+}
+
+/// Returns the size of the records' table and its indexes.
+async fn records_bytes(dsn: &str) -> u64 {
+    let rows = sql::rows(dsn, &format!("select pg_total_relation_size('{RECORDS_TABLE}')")).await;
+    rows[0].parse().unwrap()
 }

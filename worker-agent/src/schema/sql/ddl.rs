@@ -20,7 +20,8 @@ pub fn create_schema(schema: &str) -> String {
     let indexes: String = spec.indexes.iter().map(|index| create_index(&table, &index.name, &index.sql())).collect();
 
     format!(
-        "create schema if not exists {};\n{}create table {table} {};\n{triggers}{indexes}{}",
+        "create schema if not exists {};\n{}create table {table} {} with (autovacuum_vacuum_scale_factor = 0.05);\n\
+         {triggers}{indexes}{}",
         escape_identifier(schema),
         grant_schema(schema),
         table_body(&spec),

@@ -185,7 +185,7 @@ impl TableSpec {
             comment: None,
             logged: true,
             columns: vec![
-                column("key", "text collate \"C\" not null"),
+                column("key", "uuid not null"),
                 column("request_hash", "bytea not null"),
                 column("outcome", "jsonb"),
                 ColumnSpec { default: Some("now()"), ..column("created_at", "timestamptz not null") },

@@ -36,7 +36,8 @@ async fn split_resumes_its_copy_and_follows_every_change() {
     let job = Job::start(&fixture, &[1], vec![(1, kept), (3, given)]).await;
     let (low, high) = (namespace_in(0..128), namespace_in(128..256));
     job.sql(&(insert("s0001_g1", &low, 1, 2_500) + &insert("s0001_g1", &high, 1, 2_500))).await;
-    job.sql("insert into s0001_g1._idempotency (key, request_hash) values ('done:early', 'a')").await;
+    // The records fill more than one batch.
+    job.sql("insert into s0001_g1._idempotency select gen_random_uuid(), 'a' from generate_series(1, 2100)").await;
     job.run(10, MoveOperation::PrepareSource, None).await;
     job.run(10, MoveOperation::CreateCopy, None).await;
     let copied = "select (select count(*) from s0001_g2.memories) + (select count(*) from s0003_g2.memories)";
@@ -80,12 +81,12 @@ async fn split_resumes_its_copy_and_follows_every_change() {
     assert_eq!(target["checksums"], source["checksums"]);
     assert_eq!(source["checksums"][0]["rows"], job.count("select count(*) from s0001_g1.memories").await);
 
-    job.sql("insert into s0001_g1._idempotency (key, request_hash) values ('done:late', 'b')").await;
+    job.sql("insert into s0001_g1._idempotency (key, request_hash) values (gen_random_uuid(), 'b')").await;
     job.cut_over(15).await;
     for (schema, namespace) in [("s0001_g3", &low), ("s0003_g3", &high)] {
         let expected = format!("select {COLUMNS} from retired_3_s0001_g1.memories where namespace = '{namespace}'");
         job.assert_same_rows(&format!("select {COLUMNS} from {schema}.memories"), &expected).await;
-        assert_eq!(job.count(&format!("select count(*) from {schema}._idempotency")).await, 2);
+        assert_eq!(job.count(&format!("select count(*) from {schema}._idempotency")).await, 2_101);
     }
     assert!(job.count(LEFTOVERS).await > 0);
     let spec = MoveSpec { has_switched: true, ..job.spec.clone() };
@@ -107,7 +108,8 @@ async fn merge_unites_records_and_survives_a_rollback() {
     let (shared, dedicated) = (namespace_in(0..128), namespace_in(128..256));
     job.sql(&(insert("s0001_g1", &shared, 1, 10) + &insert("s0002_g1", &dedicated, 1, 10))).await;
     let record = |schema: &str, outcome: &str| {
-        format!("insert into {schema}._idempotency (key, request_hash, outcome) values ('done:k', 'h', '{outcome}')")
+        let key = "3f2504e0-4f89-41d3-9a0c-0305e82c3301";
+        format!("insert into {schema}._idempotency (key, request_hash, outcome) values ('{key}', 'h', '{outcome}')")
     };
     job.sql(&record("s0001_g1", r#"{"a": 1}"#)).await;
     job.copy_rows().await;

@@ -32,7 +32,10 @@ async fn server_converges_to_the_desired_state() {
     client.execute(INSERT, &[&"big", &3000]).await.unwrap();
     client.execute(INSERT, &[&"small", &10]).await.unwrap();
     client.execute("select from atoll_reference.countries", &[]).await.unwrap();
-    client.execute("insert into s0000_g1._idempotency (key, request_hash) values ('k', '')", &[]).await.unwrap();
+    client
+        .execute("insert into s0000_g1._idempotency (key, request_hash) values (gen_random_uuid(), '')", &[])
+        .await
+        .unwrap();
     for forbidden in [
         "drop table s0001_g1.memories",
         "create table s0001_g1.mine (x int)",
@@ -103,7 +106,7 @@ async fn server_converges_to_the_desired_state() {
     let expire_rows = "update s0001_g1.memories set expires_at = now() - interval '1 s' where namespace = 'small'";
     assert_eq!(client.execute(expire_rows, &[]).await.unwrap(), 10);
     let insert_old_key = "insert into s0000_g1._idempotency (key, request_hash, created_at)
-        values ('old', '', now() - interval '25 hours')";
+        values (gen_random_uuid(), '', now() - interval '25 hours')";
     client.execute(insert_old_key, &[]).await.unwrap();
     let owner = fixture.owner_options().connect(std::time::Duration::from_secs(30)).await.unwrap();
     assert_eq!(delete_expired(&owner, &served_schemas(&second), &[], &mut ExpiryCursors::default()).await.unwrap(), 11);

@@ -82,15 +82,18 @@ impl WriteRow {
     }
 }
 
-/// The outcome of writing one row.
+/// The outcome of writing one row. Idempotency records store it, so the common variants have short names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RowOutcome {
     /// The row was inserted.
+    #[serde(rename = "c")]
     Created(ETag),
     /// The row was changed.
+    #[serde(rename = "u")]
     Updated(ETag),
     /// The row already had the given content.
+    #[serde(rename = "s")]
     Unchanged(ETag),
     /// The row exists at this version, and the rule forbids the write.
     Exists(i64),

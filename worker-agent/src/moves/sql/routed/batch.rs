@@ -252,7 +252,8 @@ impl BatchCopier<'_> {
     async fn copy_record_batch(&self, table: &SourceTable<'_>, keys: &[&RowKey]) -> Result<u64, PgError> {
         let keys: Vec<&str> = keys.iter().map(|row| row.key.as_str()).collect();
         let statement = format!(
-            "select key, encode(request_hash, 'hex'), outcome::text, created_at::text from {} where key = any ($1)",
+            "select key::text, encode(request_hash, 'hex'), outcome::text, created_at::text
+               from {} where key = any ($1::uuid[])",
             table.name
         );
         let rows = self.reader.query("read a source's idempotency records", &statement, &[&keys]).await?;
@@ -275,9 +276,10 @@ impl BatchCopier<'_> {
 /// approximate size of its row. The size functions do not read TOAST tables.
 fn next_keys_query(SourceTable { name, collection }: &SourceTable<'_>) -> String {
     let Some(collection) = collection else {
+        // The key is empty at the start of the table.
         return format!(
-            "select $1::text, key, coalesce(pg_column_size(outcome), 0)::bigint
-               from {name} where key > $2 order by key limit {INITIAL_BATCH_KEYS}"
+            "select $1::text, key::text as key_text, coalesce(pg_column_size(outcome), 0)::bigint
+               from {name} where $2 = '' or key > nullif($2, '')::uuid order by key limit {INITIAL_BATCH_KEYS}"
         );
     };
 
