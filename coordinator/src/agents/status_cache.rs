@@ -14,7 +14,7 @@ use atoll_core::failover::{MemberStatuses, is_serving_primary};
 use atoll_core::rebalance::ShardSize;
 use atoll_core::routing::RoutingTable;
 use atoll_core::routing::replicas::staleness_bounds;
-use atoll_proto::internal::agent::{AgentStatus, LARGE_NAMESPACE_ROWS, TableStats};
+use atoll_proto::internal::agent::{AgentStatus, LARGE_NAMESPACE_ROWS, TableStats, shard_schema};
 use atoll_proto::internal::moves::MoveProgress;
 use atoll_proto::internal::replication::{GroupPhase, ReplayLag, ReplicationState};
 use atoll_proto::{CatalogVersion, CollectionName, GroupId, MoveId, Namespace, ShardId, WorkerId, error_chain};
@@ -255,9 +255,20 @@ impl AgentStatusCache {
         status.moves.iter().find(|progress| progress.id == id).cloned()
     }
 
-    /// Returns the total size of a shard's tables, or `None` until all of them have been counted.
+    /// Returns the total size of a shard's tables and idempotency records, or `None` until all collections have
+    /// been counted.
     pub fn shard_size(&self, catalog: &Catalog, shard: ShardId) -> Option<ShardSize> {
-        catalog.shard_size(|collection| self.size(Some(shard), collection))
+        let mut size = catalog.shard_size(|collection| self.size(Some(shard), collection))?;
+        size.bytes += self.idempotency_bytes(catalog, shard).unwrap_or(0);
+        Some(size)
+    }
+
+    /// Returns the size of a shard's idempotency records, or `None` until its primary has measured them.
+    fn idempotency_bytes(&self, catalog: &Catalog, shard: ShardId) -> Option<u64> {
+        let placement = catalog.placements.get(&shard)?;
+        let status = self.status(catalog.groups.get(&placement.group)?.primary)?;
+
+        status.idempotency_bytes.get(&shard_schema(shard, placement.generation)).copied()
     }
 
     /// Returns the row count of a collection's table.

@@ -60,6 +60,7 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
         bytes: 0,
         tables: tables.collect(),
         tables_id: None,
+        idempotency_bytes: BTreeMap::new(),
         stats_age_seconds,
         query_loads: BTreeMap::new(),
         quantized_indexes: Vec::new(),

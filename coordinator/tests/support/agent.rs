@@ -75,6 +75,7 @@ async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<Age
         apply_error: None,
         bytes: 0,
         tables: Vec::new(),
+        idempotency_bytes: Default::default(),
         stats_age_seconds: None,
         query_loads: Default::default(),
         quantized_indexes: Vec::new(),

@@ -245,7 +245,7 @@ pub struct ShardInfo {
     pub ring_points: Option<u32>,
     /// The rows in the shard's tables at the last count. Null until every table has been counted.
     pub rows: Option<u64>,
-    /// The size of the shard's tables, in bytes. Null until every table has been counted.
+    /// The size of the shard's tables and idempotency records, in bytes. Null until every table has been counted.
     pub bytes: Option<u64>,
     /// The ID of the shard's move or resharding job in progress, if any.
     #[serde(rename = "move")]

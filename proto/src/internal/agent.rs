@@ -290,6 +290,9 @@ pub struct AgentStatus {
     /// A random number that changes whenever `tables` does. `None` until the agent has counted a table.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tables_id: Option<u64>,
+    /// The size of each schema's [`IDEMPOTENCY_TABLE`], including its indexes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub idempotency_bytes: BTreeMap<String, u64>,
     /// The age of the oldest figures in `tables`. `None` before the first count.
     pub stats_age_seconds: Option<u64>,
     /// The query load of each shard schema on this server, in weighted rows per second. Omits the

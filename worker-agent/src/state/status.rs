@@ -40,6 +40,8 @@ pub struct StatsSnapshot {
     pub lsn: Option<Lsn>,
     pub database_bytes: u64,
     pub tables: Vec<TableStats>,
+    /// See [`AgentStatus::idempotency_bytes`].
+    pub idempotency_bytes: BTreeMap<String, u64>,
     /// The time since which some table has failed to be counted. `None` if all were counted.
     pub failing_since: Option<Instant>,
     /// See [`AgentStatus::unplaced_schemas`].
@@ -94,6 +96,7 @@ struct ObservedStatus {
     tables: Vec<TableStats>,
     /// Identifies `tables` together with `hnsw.ready`.
     tables_id: Option<u64>,
+    idempotency_bytes: BTreeMap<String, u64>,
     query_loads: BTreeMap<String, u64>,
     namespace_usage: Vec<Arc<TableUsage>>,
     hnsw: HnswStatus,
@@ -153,6 +156,7 @@ impl StatusStore {
             bytes: observed.bytes,
             tables: observed.tables.iter().map(|table| observed.with_hnsw_state(table)).collect(),
             tables_id: observed.tables_id,
+            idempotency_bytes: observed.idempotency_bytes.clone(),
             stats_age_seconds: observed.stats_age_seconds(),
             query_loads: observed.query_loads.clone(),
             quantized_indexes: Vec::new(),
@@ -292,8 +296,16 @@ impl StatusStore {
 
     /// Publishes the result of a count.
     pub fn set_stats(&self, stats: StatsSnapshot) {
-        let StatsSnapshot { started_at, lsn, database_bytes, tables, failing_since, unplaced_schemas, emptied_schemas } =
-            stats;
+        let StatsSnapshot {
+            started_at,
+            lsn,
+            database_bytes,
+            tables,
+            idempotency_bytes,
+            failing_since,
+            unplaced_schemas,
+            emptied_schemas,
+        } = stats;
 
         self.write(|observed| {
             if observed.tables != tables {
@@ -305,6 +317,7 @@ impl StatusStore {
             observed.stats_failing_since = failing_since;
             observed.bytes = database_bytes;
             observed.tables = tables;
+            observed.idempotency_bytes = idempotency_bytes;
             observed.unplaced_schemas = unplaced_schemas;
             observed.emptied_schemas = emptied_schemas;
         });

@@ -19,7 +19,7 @@ use crate::state::worker::WorkerContext;
 use crate::stats::row_counts::{RecountPolicy, RowCounter, TableSize};
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::internal::agent::{
-    DesiredShard, DesiredState, FRESH_STATUS_TIMEOUT, REFERENCE_SCHEMA, TableStats, shard_schema,
+    DesiredShard, DesiredState, FRESH_STATUS_TIMEOUT, IDEMPOTENCY_TABLE, REFERENCE_SCHEMA, TableStats, shard_schema,
 };
 use atoll_proto::{CollectionName, error_chain};
 use std::collections::BTreeMap;
@@ -136,6 +136,7 @@ async fn count(
 
     let database_bytes = RowCounter::database_bytes(&session).await?;
     let sizes = counter.count(&session, &served_schemas(desired), recount).await?;
+    let idempotency_bytes = idempotency_bytes(&sizes);
     let tables = by_shard(desired, sizes);
     let unplaced = orphans::unplaced_schemas(&session, desired).await?;
     let emptied = orphans::emptied_schemas(&session, desired).await?;
@@ -147,11 +148,17 @@ async fn count(
         lsn,
         database_bytes,
         tables,
+        idempotency_bytes,
         failing_since,
         unplaced_schemas: unplaced,
         emptied_schemas: emptied,
     });
     Ok(())
+}
+
+fn idempotency_bytes(sizes: &[TableSize]) -> BTreeMap<String, u64> {
+    let tables = sizes.iter().filter(|size| size.name == IDEMPOTENCY_TABLE);
+    tables.map(|size| (size.schema.clone(), size.bytes)).collect()
 }
 
 fn by_shard(desired: &DesiredState, sizes: Vec<TableSize>) -> Vec<TableStats> {
@@ -163,7 +170,7 @@ fn by_shard(desired: &DesiredState, sizes: Vec<TableSize>) -> Vec<TableStats> {
     for size in sizes {
         let TableSize { schema, name, rows, bytes, vector_index_bytes, large_namespaces } = size;
         let Some(shard) = shards.get(&schema) else { continue };
-        // A manually created table may have a name that is invalid for a collection.
+        // The idempotency table has a name that is invalid for a collection, and so may a manually created one.
         let Ok(collection) = CollectionName::parse(&name) else { continue };
 
         tables.push(TableStats {

@@ -14,7 +14,7 @@ use crate::postgres::session::PgSession;
 use crate::schema::sql::table_spec::COMMENT_PREFIX;
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
-use atoll_proto::internal::agent::{LARGE_NAMESPACE_ROWS, NamespaceRows};
+use atoll_proto::internal::agent::{IDEMPOTENCY_TABLE, LARGE_NAMESPACE_ROWS, NamespaceRows};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
@@ -63,7 +63,7 @@ pub enum RecountPolicy {
 pub struct TableSize {
     pub schema: String,
     pub name: String,
-    /// Exact or estimated.
+    /// Exact or estimated. 0 for an idempotency table, which has no entries.
     pub rows: u64,
     /// The total size of the heap, TOAST and indexes.
     pub bytes: u64,
@@ -247,7 +247,9 @@ async fn count_table(
 
     let now = Instant::now();
     let mut estimated_until = cached.and_then(|cached| cached.estimated_until).filter(|until| *until > now);
-    let exact_counts = if table.estimated_rows > MAX_EXACT_COUNT_ROWS || estimated_until.is_some() {
+    let exact_counts = if table.name == IDEMPOTENCY_TABLE {
+        Some(RowCounts::default())
+    } else if table.estimated_rows > MAX_EXACT_COUNT_ROWS || estimated_until.is_some() {
         None
     } else {
         match count_exactly(session, table).await {

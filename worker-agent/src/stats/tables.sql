@@ -10,5 +10,5 @@ select c.oid::bigint as oid,
   from pg_class c
   join pg_namespace n on n.oid = c.relnamespace
   left join pg_stat_user_tables s on s.relid = c.oid
- where c.relkind = 'r' and c.relname <> '_idempotency' and n.nspname = any ($1)
+ where c.relkind = 'r' and n.nspname = any ($1)
  order by n.nspname, c.relname

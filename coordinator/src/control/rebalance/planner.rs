@@ -5,13 +5,13 @@
 use crate::agents::{AgentClient, AgentStatusCache, largest_tenant, query_load};
 use atoll_core::catalog::{Catalog, Group};
 use atoll_core::rebalance::{
-    BalancePolicy, GroupAvailability, PlannerGroup, PlannerInput, PlannerShard, ShardMove, plan,
+    BalancePolicy, GroupAvailability, PlannerGroup, PlannerInput, PlannerShard, ShardMove, ShardSize, plan,
 };
 use atoll_proto::api::admin::GroupState;
 use atoll_proto::api::rebalance::{RebalancePlan, RebalancePolicy};
 use atoll_proto::internal::agent::MoveCapabilities;
 use atoll_proto::internal::server_issue::{IssueKind, PinnedShard};
-use atoll_proto::{CollectionName, ShardId, WorkerId};
+use atoll_proto::{ShardId, WorkerId};
 use atoll_raft::CatalogNode;
 use futures::future::join_all;
 use std::collections::{BTreeMap, VecDeque};
@@ -109,7 +109,7 @@ impl Rebalancer {
             self.status_cache.was_up_recently(group.primary) && can_acknowledge_writes(&self.status_cache, group)
         };
         let capabilities_of = |worker| self.status_cache.status(worker)?.move_capabilities;
-        let size = |shard, collection: &CollectionName| self.status_cache.size(Some(shard), collection);
+        let size = |shard| self.status_cache.shard_size(&routing.catalog, shard);
         let mut input = planner_input(&routing.catalog, is_available, capabilities_of, size);
 
         input.pinned = pinned;
@@ -161,13 +161,12 @@ pub fn shard_size_limit(catalog: &Catalog) -> u64 {
 /// Builds the planner's input, without query loads, namespaces and the size limit.
 ///
 /// `is_available` returns whether a group's primary responds and acknowledges writes. `size`
-/// returns the rows and bytes of a collection's table in a shard, or `None` if it has not been
-/// counted yet.
+/// returns a shard's size, or `None` if it has not been counted yet.
 fn planner_input(
     catalog: &Catalog,
     is_available: impl Fn(&Group) -> bool,
     capabilities_of: impl Fn(WorkerId) -> Option<MoveCapabilities>,
-    size: impl Fn(ShardId, &CollectionName) -> Option<(u64, u64)>,
+    size: impl Fn(ShardId) -> Option<ShardSize>,
 ) -> PlannerInput {
     let groups = catalog.groups.iter().map(|(id, group)| {
         // A server whose agent has not reported its capabilities yet is assumed to support moves.
@@ -190,15 +189,13 @@ fn planner_input(
     });
 
     let shards = catalog.placements.iter().map(|(id, placement)| {
-        let shard_size = catalog.shard_size(|collection| size(*id, collection));
-
         // A shard cannot move again until its previous move has been cleaned up.
         let open_move = catalog.moves.values().find(|job| job.is_open() && job.involves_shard(*id));
         // The sizes of a resharding job's targets are unknown, so its sources count where they are.
         let moving_to = open_move
             .map(|job| if job.is_pending() && !job.is_reshard() { job.target_group() } else { placement.group });
 
-        (*id, PlannerShard { group: placement.group, moving_to, size: shard_size, query_load: None })
+        (*id, PlannerShard { group: placement.group, moving_to, size: size(*id), query_load: None })
     });
 
     PlannerInput { groups: groups.collect(), shards: shards.collect(), ..PlannerInput::default() }
@@ -210,9 +207,8 @@ mod tests {
     use super::*;
     use atoll_core::catalog::{CatalogCommand, CommandOutcome, testing};
     use atoll_core::moves::CleanupItem;
-    use atoll_core::rebalance::ShardSize;
-    use atoll_proto::GroupId;
     use atoll_proto::api::moves::MovePhase;
+    use atoll_proto::{CollectionName, GroupId};
     use serde_json::json;
 
     fn catalog() -> Catalog {
@@ -246,7 +242,8 @@ mod tests {
             (_, "images") => Some((1, 100)),
             _ => panic!("a reference collection does not belong to a shard"),
         };
-        let input = planner_input(&catalog(), |group| group.primary == WorkerId(2), |_| None, table_size);
+        let shard_size = |shard| catalog().shard_size(|collection| table_size(shard, collection));
+        let input = planner_input(&catalog(), |group| group.primary == WorkerId(2), |_| None, shard_size);
         let sizes: Vec<Option<ShardSize>> = input.shards.values().map(|shard| shard.size).collect();
         let size = |bytes| Some(ShardSize { rows: 11, bytes });
         assert_eq!(sizes, [None, size(101), size(102), size(103)]);
@@ -269,7 +266,7 @@ mod tests {
         let start = CatalogCommand::StartMove { token: "t".to_owned(), shard, to, max_write_pause_ms: 500 };
         let CommandOutcome::MoveStarted { id } = catalog.apply(20, start) else { panic!("the move did not start") };
         let moving_to =
-            |catalog: &Catalog| planner_input(catalog, |_| true, |_| None, |_, _| None).shards[&shard].moving_to;
+            |catalog: &Catalog| planner_input(catalog, |_| true, |_| None, |_| None).shards[&shard].moving_to;
         assert_eq!(moving_to(&catalog), Some(to));
         let job = catalog.moves.get_mut(&id).unwrap();
         job.phase = MovePhase::Failed;
@@ -286,7 +283,7 @@ mod tests {
         catalog.apply(2, CatalogCommand::RegisterWorker(testing::member("w2", "g")));
         catalog.apply(3, CatalogCommand::RegisterWorker(testing::member("w3", "h")));
         catalog.apply(4, CatalogCommand::SetGroupState { id: GroupId(3), state: GroupState::Draining });
-        let groups = planner_input(&catalog, Group::can_acknowledge, |_| None, |_, _| None).groups;
+        let groups = planner_input(&catalog, Group::can_acknowledge, |_| None, |_| None).groups;
         let availabilities: Vec<GroupAvailability> =
             groups.values().map(|planner_group| planner_group.availability).collect();
         assert_eq!(availabilities, [GroupAvailability::Unreachable; 2]);
@@ -297,7 +294,7 @@ mod tests {
         let mut catalog = catalog();
         catalog.apply(20, CatalogCommand::SetGroupState { id: GroupId(3), state: GroupState::Draining });
         let availability = |is_available| {
-            planner_input(&catalog, |_| is_available, |_| None, |_, _| None).groups[&GroupId(3)].availability
+            planner_input(&catalog, |_| is_available, |_| None, |_| None).groups[&GroupId(3)].availability
         };
         assert_eq!(
             (availability(true), availability(false)),
@@ -311,7 +308,7 @@ mod tests {
         catalog.apply(20, CatalogCommand::SetGroupState { id: GroupId(3), state: GroupState::Draining });
         let availabilities = |has_move_role, can_monitor_standbys| -> Vec<GroupAvailability> {
             let capabilities = MoveCapabilities { has_move_role, can_monitor_standbys };
-            let groups = planner_input(&catalog, |_| true, |_| Some(capabilities), |_, _| None).groups;
+            let groups = planner_input(&catalog, |_| true, |_| Some(capabilities), |_| None).groups;
             groups.values().map(|planner_group| planner_group.availability).collect()
         };
         assert_eq!(availabilities(true, true), [GroupAvailability::Active, GroupAvailability::Draining]);

@@ -4,10 +4,12 @@
 
 use cluster_tests::api::entries::entry_path;
 use cluster_tests::cluster::sql;
+use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions};
 use futures::{StreamExt, stream};
 use http::Method;
 use serde_json::json;
+use std::time::Duration;
 
 /// A trigger function that fails like a statement timeout.
 const CREATE_CANCEL: &str = "create function public.cancel() returns trigger language plpgsql as \
@@ -82,6 +84,32 @@ async fn record_is_small_for_any_key_and_for_a_batch() {
     let record_bytes = (records_bytes(&dsn).await - initial_bytes) / (KEYED_WRITES - WARM_UP_WRITES);
     println!("a record takes {record_bytes} bytes");
     assert!(record_bytes <= MAX_RECORD_BYTES, "a record takes {record_bytes} bytes");
+
+    cluster.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_count_in_the_bytes_of_their_shard() {
+    let cluster = Cluster::start(ClusterOptions::new("idempotency_bytes").shards(1)).await;
+    let client = cluster.client();
+    let dsn = cluster.layout().workers[0].owner_dsn();
+    client.put("/v1/collections/notes", &json!({})).await.expect(201);
+
+    let insert = format!("insert into {RECORDS_TABLE} select gen_random_uuid(), '' from generate_series(1, 10000)");
+    sql::rows(&dsn, &insert).await;
+    let expected_bytes = records_bytes(&dsn).await;
+
+    poll::until("the shard's size to include the records", Duration::from_secs(60), async || {
+        let shards = client.get("/v1/admin/shards").await.expect(200).json();
+        let shard = &shards["shards"][0];
+
+        let is_measured = shard["bytes"].as_u64() > Some(expected_bytes) && shard["rows"] == 0;
+        if is_measured { Ok(()) } else { Err(shard.to_string()) }
+    })
+    .await;
+
+    let collection = client.get("/v1/collections/notes").await.expect(200).json();
+    assert!(collection["bytes"].as_u64().unwrap() < expected_bytes, "{collection}");
 
     cluster.finish(&[]).await;
 }

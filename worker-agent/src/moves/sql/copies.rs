@@ -94,12 +94,12 @@ pub async fn flush_statistics(session: &PgSession) -> Result<(), PgError> {
 
 /// Returns the estimated row count and the size in bytes of this group's copies.
 pub async fn progress(session: &PgSession, spec: &MoveSpec) -> Result<MoveProgress, PgError> {
-    let statement = "select coalesce(sum(s.n_live_tup), 0)::bigint,
+    let statement = "select coalesce(sum(s.n_live_tup) filter (where c.relname <> '_idempotency'), 0)::bigint,
                             coalesce(sum(pg_total_relation_size(c.oid)), 0)::bigint
                        from pg_class c
                        join pg_namespace n on n.oid = c.relnamespace
                        left join pg_stat_all_tables s on s.relid = c.oid
-                      where n.nspname = any ($1) and c.relkind = 'r' and c.relname <> '_idempotency'";
+                      where n.nspname = any ($1) and c.relkind = 'r'";
 
     let names: Vec<String> =
         spec.local_targets().flat_map(|target| [spec.copy_schema(target), spec.target_schema(target)]).collect();

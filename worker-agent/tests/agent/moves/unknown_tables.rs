@@ -56,7 +56,8 @@ async fn shard_with_unmanaged_objects_does_not_move() {
     // The unmanaged table has no `namespace` column, so counting its rows fails. That must not mark
     // the collections' statistics as failing.
     let (mut counter, schemas) = (RowCounter::default(), [spec.sources[0].schema()]);
-    assert_eq!(counter.count(&owner, &schemas, RecountPolicy::Outdated).await.unwrap().len(), 1);
+    let sizes = counter.count(&owner, &schemas, RecountPolicy::Outdated).await.unwrap();
+    assert_eq!(Vec::from_iter(sizes.iter().map(|size| size.name.as_str())), ["_idempotency", "memories"]);
     assert_eq!(counter.failing_since(), None);
     owner.run("move the table out of the shard", &format!("alter table {table} set schema public")).await.unwrap();
     for (create, description, remove) in UNMANAGED_OBJECTS {
