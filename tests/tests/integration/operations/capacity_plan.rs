@@ -82,6 +82,8 @@ async fn plan_needs_no_cluster() {
     let atoll = CommandLine::new("http://127.0.0.1:1");
     let output = atoll.run(&["plan", "--entries", "100M", "--dimensions", "768"]).await.expect(0);
     output.expect_stdout(&["34 shards on 1 group", "index files", "scan cache", "Assumptions:"]);
+    let output = atoll.run(&["plan", "--entries", "1k", "--dimensions", "3", "--writes-per-second", "1000"]).await;
+    output.expect(0).expect_stdout(&["idempotency records", "1000 writes per second"]);
     let output = atoll.run(&["plan", "--entries", "1k", "--dimensions", "3000", "--index-kind", "hnsw"]).await;
     output.expect(2).expect_stderr(&["float16"]);
 }

@@ -1,6 +1,6 @@
 //! Chooses the numbers of shards and groups for a collection. The functions do no I/O.
 
-use super::sizes::EntryShape;
+use super::sizes::{EntryShape, IDEMPOTENCY_RECORD_BYTES};
 use atoll_proto::IndexKind;
 use atoll_proto::types::limits::{MAX_MOVES_PER_GROUP, MAX_SHARDS};
 use serde::Serialize;
@@ -23,6 +23,8 @@ pub(super) const WAL_BYTES: u64 = 6 << 30;
 pub(super) const FREE_DISK_PERCENT: u64 = 10;
 /// The share of a server's memory that is assumed to cache vector indexes.
 pub(super) const CACHE_PERCENT: u64 = 50;
+/// Agents delete an idempotency record at this age.
+pub(super) const IDEMPOTENCY_HOURS: u64 = 24;
 
 /// The collection to plan for, and the size of each server.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -32,6 +34,8 @@ pub(super) struct PlanInput {
     pub(super) shape: EntryShape,
     pub(super) index_kind: IndexKind,
     pub(super) text_index: bool,
+    /// The daily average of write requests with an idempotency key.
+    pub(super) writes_per_second: u32,
     /// The number of workers per group, including the primary.
     pub(super) replicas: u64,
     pub(super) server_memory_bytes: u64,
@@ -48,8 +52,10 @@ impl PlanInput {
 /// An amount of each resource that a server can run out of.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Footprint {
-    /// Tables and all indexes, including `index_file_bytes` and `hnsw_bytes`.
+    /// Tables and all indexes, including `idempotency_bytes`, `index_file_bytes` and `hnsw_bytes`.
     pub(super) disk_bytes: u64,
+    /// The idempotency records and their indexes.
+    pub(super) idempotency_bytes: u64,
     /// The files of the quantized and text indexes, including `scanned_bytes`.
     pub(super) index_file_bytes: u64,
     /// The 1-bit codes of the quantized indexes, whose scans are fast only while they are cached.
@@ -94,6 +100,7 @@ impl CapacityPlan {
         let cache_bytes = input.server_memory_bytes / 100 * CACHE_PERCENT;
         let server_limit = Footprint {
             disk_bytes: input.usable_disk_bytes(),
+            idempotency_bytes: input.usable_disk_bytes(),
             index_file_bytes: input.usable_disk_bytes(),
             scanned_bytes: cache_bytes,
             hnsw_bytes: cache_bytes,
@@ -134,6 +141,7 @@ impl Footprint {
     fn map(self, change: impl Fn(u64) -> u64) -> Self {
         Self {
             disk_bytes: change(self.disk_bytes),
+            idempotency_bytes: change(self.idempotency_bytes),
             index_file_bytes: change(self.index_file_bytes),
             scanned_bytes: change(self.scanned_bytes),
             hnsw_bytes: change(self.hnsw_bytes),
@@ -156,8 +164,12 @@ fn data_footprint(input: &PlanInput, table_bytes: f64, shard_rows: u64) -> Footp
         + list_bytes
         + total_if(input.text_index, shape.text_index_bytes(shard_rows));
 
+    let records = u64::from(input.writes_per_second) * IDEMPOTENCY_HOURS * 3_600;
+    let idempotency_bytes = records * IDEMPOTENCY_RECORD_BYTES;
+
     Footprint {
-        disk_bytes: total(table_bytes) + hnsw_bytes + index_file_bytes,
+        disk_bytes: total(table_bytes) + idempotency_bytes + hnsw_bytes + index_file_bytes,
+        idempotency_bytes,
         index_file_bytes,
         scanned_bytes: total_if(is_quantized, shape.scanned_bytes()),
         hnsw_bytes,
@@ -176,6 +188,7 @@ mod tests {
             shape: shape(768),
             index_kind: IndexKind::Quantized,
             text_index: false,
+            writes_per_second: 0,
             replicas: 3,
             server_memory_bytes: 64 << 30,
             server_disk_bytes: 1 << 40,
@@ -207,6 +220,17 @@ mod tests {
         assert_eq!(unindexed.index_file_bytes, 0);
         assert!(indexed.index_file_bytes > indexed.scanned_bytes);
         assert_eq!(indexed.disk_bytes, unindexed.disk_bytes + indexed.index_file_bytes);
+    }
+
+    #[test]
+    fn idempotency_records_of_one_day_count_as_disk() {
+        let plan = |writes_per_second| CapacityPlan::new(&PlanInput { writes_per_second, ..input(1_000) }).unwrap();
+        let idle = plan(0).data;
+        let busy = plan(1_000).data;
+
+        assert_eq!(busy.idempotency_bytes, 21_600_000_000);
+        assert_eq!(busy.disk_bytes, idle.disk_bytes + busy.idempotency_bytes);
+        assert!(plan(20_000).shards > MIN_SHARDS, "the records count towards a shard's size limit");
     }
 
     #[test]

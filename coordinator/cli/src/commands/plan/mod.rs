@@ -18,7 +18,7 @@ const AFTER_HELP: &str = "\
 The command needs no cluster. It sizes storage and memory, but not CPU: use `atoll-bench` for that.
 
 Examples:
-  atoll plan --entries 100M --dimensions 768
+  atoll plan --entries 100M --dimensions 768 --writes-per-second 1000
   atoll plan --entries 1.5B --dimensions 384 --replicas 3 --server-memory-gib 256
   atoll plan --entries 500k --dimensions 1536 --vector-type float16 --index-kind hnsw";
 
@@ -53,6 +53,9 @@ pub(crate) struct PlanArgs {
     /// Average size of a namespace's name.
     #[arg(long, value_name = "BYTES", default_value_t = 16, value_parser = up_to(limits::MAX_NAMESPACE_BYTES))]
     namespace_bytes: u64,
+    /// Daily average of write requests with an idempotency key. The Python client always sends one.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    writes_per_second: u32,
     /// Number of workers per group: one primary and its standbys.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u64).range(1..=5))]
     replicas: u64,
@@ -116,6 +119,7 @@ impl PlanArgs {
             },
             index_kind: self.index_kind,
             text_index: self.text_index,
+            writes_per_second: self.writes_per_second,
             replicas: self.replicas,
             server_memory_bytes: u64::from(self.server_memory_gib) << 30,
             server_disk_bytes: u64::from(self.server_disk_gib) << 30,
@@ -132,6 +136,7 @@ fn format_plan(plan: &CapacityPlan) -> String {
 
     let rows = [
         row("disk", |footprint| footprint.disk_bytes),
+        row("idempotency records", |footprint| footprint.idempotency_bytes),
         row("index files", |footprint| footprint.index_file_bytes),
         row("scan cache", |footprint| footprint.scanned_bytes),
         row("HNSW cache", |footprint| footprint.hnsw_bytes),
@@ -154,6 +159,12 @@ fn assumptions(input: &PlanInput) -> Vec<String> {
         format!(
             "Average bytes, uncompressed: namespace {namespace_bytes}, key {key_bytes}, value {value_bytes}, \
              metadata {metadata_bytes}."
+        ),
+        format!(
+            "There are {} writes per second with an idempotency key. Each stores {} bytes for {} hours.",
+            input.writes_per_second,
+            sizes::IDEMPOTENCY_RECORD_BYTES,
+            layout::IDEMPOTENCY_HOURS
         ),
         format!(
             "There are at least {} shards, each with at most {} entries and {}.",

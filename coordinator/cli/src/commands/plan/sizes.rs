@@ -68,6 +68,9 @@ const DICTIONARY_TERM_BYTES: f64 = 12.0;
 /// The rows of a typical segment of 128 MiB, the size at which merges stop.
 const LARGE_SEGMENT_ROWS: u64 = 100_000;
 
+/// An upper bound for the idempotency record of a write of one entry, including its index entries.
+pub(super) const IDEMPOTENCY_RECORD_BYTES: u64 = 250;
+
 /// The average entry of a collection.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct EntryShape {
