@@ -37,6 +37,8 @@ FIRST_RETRY_DELAY_SECONDS = 0.2
 MAX_RETRY_DELAY_SECONDS = 5.0
 MAX_RETRY_AFTER_SECONDS = 60.0
 
+# The request made progress, so its caller sends it again at once and uses up no retry.
+DELETE_INCOMPLETE = "delete-incomplete"
 # Transient failures after which a write may have been applied, at least on some shards.
 _AMBIGUOUS_CODES = ("write-outcome-unknown", "shard-unavailable")
 # Rejections which prove that no earlier attempt was applied.
@@ -178,6 +180,8 @@ class Session:
                     error = error_from_problem(transient[0])
                 elif document is not None and {"code", "status", "retryable"} <= document.keys():
                     error = error_from_problem(document)
+                    if error.code == DELETE_INCOMPLETE:
+                        raise error
                     may_be_applied |= error.code in _AMBIGUOUS_CODES
                 else:
                     error = _foreign_error(reply)

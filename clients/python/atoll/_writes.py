@@ -1,19 +1,16 @@
 """Writes to one collection, shared by both clients. Each request has an idempotency key."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import count
 from typing import Any, Literal
 
 from . import _wire as wire
 from ._batches import Progress, encode_entries, progress_reporter, split
 from ._catalog import unless_missing
 from ._reads import ReadOperations, id_chunks
-from ._session import Operation, key_or_new
+from ._session import DELETE_INCOMPLETE, Operation, key_or_new
 from .errors import AtollError, BatchError
 from .inputs import UNSET, FilterLike, NewEntry, Unset, Vector
 from .results import BatchResult, WriteResult
-
-MAX_DELETES_PER_REQUEST = 100_000
 
 
 class CollectionOperations(ReadOperations):
@@ -172,38 +169,57 @@ class CollectionOperations(ReadOperations):
     ) -> Operation[int]:
         """Deletes entries by key, and returns how many existed."""
         write_key, deleted = key_or_new(idempotency_key), 0
+        target = self._path("entries", "delete")
         for part, ids in enumerate(id_chunks(namespace, keys)):
-            deleted += yield from self._delete_part({"ids": ids}, write_key, part)
+            body = yield from self._session.request(
+                "POST", target, {"ids": ids}, write_key=write_key, part=part
+            )
+            deleted += int(body["deleted"])
         return deleted
 
     def delete_where(
-        self, namespace: str, filter: FilterLike, *, idempotency_key: str | None = None
+        self,
+        namespace: str,
+        filter: FilterLike,
+        *,
+        progress: Progress = None,
+        idempotency_key: str | None = None,
     ) -> Operation[int]:
-        """Deletes all matching entries, and returns their number."""
-        write_key, deleted = key_or_new(idempotency_key), 0
-        request = {"namespace": namespace, "filter": filter, "limit": MAX_DELETES_PER_REQUEST}
-        for part in count():
-            deleted_now = yield from self._delete_part(request, write_key, part)
-            deleted += deleted_now
-            if deleted_now < MAX_DELETES_PER_REQUEST:
-                break
-        return deleted
-
-    def _delete_part(self, request: object, write_key: str, part: int) -> Operation[int]:
+        """Deletes all matching entries, and returns their number. See `delete_namespace`."""
         target = self._path("entries", "delete")
-        body = yield from self._session.request(
-            "POST", target, request, write_key=write_key, part=part
-        )
-        return int(body["deleted"])
+        request = {"namespace": namespace, "filter": filter}
+        return (yield from self._delete_all("POST", target, request, progress, idempotency_key))
 
     def delete_namespace(
-        self, namespace: str, *, idempotency_key: str | None = None
+        self, namespace: str, *, progress: Progress = None, idempotency_key: str | None = None
     ) -> Operation[int]:
-        """Deletes all entries of a namespace, and returns their number."""
-        body = yield from self._session.request(
-            "DELETE", self._path("namespaces", namespace), write_key=key_or_new(idempotency_key)
-        )
-        return int(body["deleted"])
+        """Deletes all entries of a namespace, and returns their number.
+
+        A large delete takes several requests, and `progress` is as in `upsert`. After an error,
+        some entries may have been deleted, and another call deletes the rest.
+        """
+        target = self._path("namespaces", namespace)
+        return (yield from self._delete_all("DELETE", target, None, progress, idempotency_key))
+
+    def _delete_all(
+        self, method: str, target: str, request: object, progress: Progress, key: str | None
+    ) -> Operation[int]:
+        """Repeats a delete until it is complete."""
+        write_key, deleted, is_complete = key_or_new(key), 0, False
+        with progress_reporter(progress, None) as report:
+            while not is_complete:
+                try:
+                    body = yield from self._session.request(
+                        method, target, request, write_key=write_key
+                    )
+                    is_complete = True
+                except AtollError as error:
+                    if error.code != DELETE_INCOMPLETE:
+                        raise
+                    body = error.problem
+                deleted += int(body["deleted"])
+                report(int(body["deleted"]))
+        return deleted
 
 
 def _if_match(etag: str | None) -> dict[str, str]:

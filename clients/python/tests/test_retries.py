@@ -61,6 +61,18 @@ def test_write_with_lost_response_is_applied_once(
     assert notes.delete_where(namespace, atoll.Field("key") == "b") == 1
 
 
+def test_incomplete_delete_continues_without_using_up_retries(
+    connect: Connect, proxy: Proxy, shared_collection: str, namespace: str
+) -> None:
+    notes = connect(proxy.url, retries=0).collection(shared_collection)
+    notes.put(namespace, "a", vector=None)
+    incomplete = {**problem(504, "delete-incomplete"), "deleted": 1000}
+    proxy.faults += [lambda _: httpx.Response(504, json=incomplete)] * 3
+    reported: list[int] = []
+    assert notes.delete_namespace(namespace, progress=reported.append) == 3001
+    assert reported == [1000, 1000, 1000, 1]
+
+
 def test_unknown_outcome_is_resolved_with_its_key(
     connect: Connect, proxy: Proxy, shared_collection: str, namespace: str
 ) -> None:

@@ -75,6 +75,8 @@ pub struct ApiError {
     pub errors: Vec<FieldError>,
     /// The shards that failed to respond.
     pub failures: Vec<ShardFailure>,
+    /// The number of entries that a request deleted before it failed with `delete-incomplete`.
+    pub deleted: Option<u64>,
     /// The JSON text as it was received.
     #[serde(skip)]
     pub document: String,

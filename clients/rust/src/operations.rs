@@ -11,6 +11,7 @@ use atoll_proto::api::entry::{
     DeleteResponse, Entry, EntryBody, EntryList, GetEntriesRequest, WriteBatchRequest, WriteResponse,
 };
 use atoll_proto::api::moves::{MoveInfo, NewShardRequest, SpreadRequest};
+use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::api::search::{SearchRequest, SearchResponse};
 use atoll_proto::api::update::{UpdateEntriesRequest, UpdateResponse};
 use atoll_proto::{CollectionName, CollectionSettings, EntryKey, MoveId, Namespace, ShardId};
@@ -119,6 +120,36 @@ impl Client {
         key: &EntryKey,
     ) -> Result<DeleteResponse, Error> {
         self.delete(&path::entry(collection, namespace, key)).await?.json()
+    }
+
+    /// Deletes all entries of a namespace, and returns their number. A large namespace takes several
+    /// requests. After each but the last, `on_progress` receives the number of entries deleted so far.
+    ///
+    /// # Errors
+    ///
+    /// After a failure, some entries may have been deleted. Another call deletes the rest.
+    pub async fn delete_namespace(
+        &self,
+        collection: &CollectionName,
+        namespace: &Namespace,
+        mut on_progress: impl FnMut(u64),
+    ) -> Result<DeleteResponse, Error> {
+        let path = path::namespace(collection, namespace);
+        let mut deleted = 0;
+
+        loop {
+            match self.delete(&path).await {
+                Ok(response) => {
+                    deleted += response.json::<DeleteResponse>()?.deleted;
+                    return Ok(DeleteResponse { deleted });
+                }
+                Err(Error::Api(error)) if error.is(ProblemCode::DeleteIncomplete) => {
+                    deleted += error.deleted.unwrap_or(0);
+                    on_progress(deleted);
+                }
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     /// Writes several entries.

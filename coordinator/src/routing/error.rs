@@ -109,6 +109,14 @@ pub enum RequestError {
         #[source]
         cause: Box<ShardError>,
     },
+    /// A delete without a limit has committed some of its batches, and stopped.
+    #[error("the delete stopped after {deleted} entries")]
+    DeleteIncomplete {
+        deleted: u64,
+        /// The failure of a batch, for the log. `None` if the deadline was too near for another batch.
+        #[source]
+        cause: Option<Box<RequestError>>,
+    },
     /// A write may or may not have been applied.
     #[error("the outcome of the write is unknown")]
     OutcomeUnknown {
@@ -250,6 +258,10 @@ impl RequestError {
                      the others; retry it unchanged"
                 );
                 partial_write_problem(detail, failures)
+            }
+            RequestError::DeleteIncomplete { deleted, .. } => {
+                let detail = format!("{self}, which stay deleted; send the same request again until it succeeds");
+                Problem { deleted: Some(*deleted), ..Problem::new(ProblemCode::DeleteIncomplete, detail) }
             }
             RequestError::OutcomeUnknown { .. } => Problem::new(
                 ProblemCode::WriteOutcomeUnknown,

@@ -1,13 +1,15 @@
 //! Bulk deletes: by ID, by filter, or of a whole namespace.
 //!
 //! A delete is not atomic across shards. If a shard fails, the request fails, the other shards'
-//! deletions stay committed, and it is safe to retry.
+//! deletions stay committed, and it is safe to retry. A delete by ID or with a limit is one
+//! transaction on each shard. The others have no bound on their size, and are in `delete_all`.
 //!
 //! Every group (a primary and its standbys) has a full copy of a *reference* collection. A delete
 //! goes to its *authoritative* copy, which serves reads, and is then propagated to the others.
 //! `ReferenceWriter::begin_write` takes the writer lock for this, and returns `None` for a sharded
 //! collection.
 
+use super::delete_all::BatchedDelete;
 use super::parts::{Part, WriteItems, select, total_count};
 use super::reference::MatchingIds;
 use super::{WriteOptions, Writer};
@@ -52,8 +54,7 @@ impl Writer {
                 self.delete_by_ids(&mut scope, &ids, options).await
             }
             DeleteEntriesRequest { ids: None, namespace: Some(namespace), filter, limit } => {
-                let limit = limit.unwrap_or(limits::MAX_DELETE_ENTRIES);
-                if !(1..=limits::MAX_DELETE_ENTRIES).contains(&limit) {
+                if let Some(limit) = limit.filter(|limit| !(1..=limits::MAX_DELETE_ENTRIES).contains(limit)) {
                     let detail = format!("limit must be 1 to {}, got {limit}", limits::MAX_DELETE_ENTRIES);
                     return Err(RequestError::invalid("/limit", detail));
                 }
@@ -67,7 +68,10 @@ impl Writer {
                     return Err(RequestError::invalid("/filter", detail));
                 }
 
-                self.delete_matching(&mut scope, &namespace, &filter, limit, options).await
+                match limit {
+                    Some(limit) => self.delete_matching(&mut scope, &namespace, &filter, limit, options).await,
+                    None => BatchedDelete::new(self, &scope, &namespace, Some(&filter), options).run().await,
+                }
             }
             DeleteEntriesRequest { .. } => {
                 Err(RequestError::invalid("", "specify either ids, or a namespace with a filter and an optional limit"))
@@ -82,31 +86,10 @@ impl Writer {
         namespace: &Namespace,
         options: &WriteOptions,
     ) -> Result<u64, RequestError> {
-        let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         scope.authorize_namespaces(std::iter::once(namespace))?;
 
-        let copies = self.references.begin_write(&mut scope, options.deadline).await?;
-
-        let write = |target: ShardTarget, buckets: Arc<[Unit]>| async move {
-            self.delete_part(&target, &buckets, namespace, None, None, options).await
-        };
-        let parts = self.shards.write_parts(&scope, WriteItems::Namespace(namespace), options, write).await?;
-
-        let is_replayed = parts.iter().any(|part| part.is_replayed);
-        let deleted = total_count(parts, "delete")?;
-
-        match copies {
-            // Other clients may have written to the namespace since the original request, so
-            // propagate the authoritative copy's current rows.
-            Some(mut copies) if is_replayed => {
-                let MatchingIds { any_copy, .. } = copies.matching_ids(namespace, None, None, options.deadline).await?;
-                copies.propagate(&any_copy, options.deadline).await?;
-            }
-            Some(copies) => copies.propagate_namespace_delete(namespace, options.deadline).await?,
-            None => {}
-        }
-
-        Ok(deleted)
+        BatchedDelete::new(self, &scope, namespace, None, options).run().await
     }
 
     /// Deletes up to `limit` of a namespace's entries that match `filter`. For a reference
@@ -127,7 +110,7 @@ impl Writer {
         // Delete by ID, so that every copy loses the same entries. `any_copy` adds the matches that
         // an interrupted delete left in the other copies.
         let MatchingIds { authoritative, any_copy } =
-            copies.matching_ids(namespace, filter, Some(limit), options.deadline).await?;
+            copies.matching_ids(namespace, filter, limit, options.deadline).await?;
 
         // Apply the filter again: a write that waits for a failover may run after other writes, and
         // a row may no longer match.
@@ -162,7 +145,7 @@ impl Writer {
         let mut parts = Vec::new();
         let mut remaining = limit;
         while remaining > 0 && !router.is_done() {
-            let limit = Some(remaining);
+            let limit = remaining;
             let write = &|target: ShardTarget, buckets: Arc<[Unit]>| async move {
                 self.delete_part(&target, &buckets, namespace, filter, limit, options).await
             };
@@ -218,11 +201,11 @@ impl Writer {
         buckets: &[Unit],
         namespace: &Namespace,
         filter: Option<&Expr>,
-        limit: Option<u32>,
+        limit: u32,
         options: &WriteOptions,
     ) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
         // A retry must find every count of a limit that several shards share.
-        let shares_limit = limit.is_some() && buckets.len() < KEY_BUCKETS as usize;
+        let shares_limit = buckets.len() < KEY_BUCKETS as usize;
         let idempotency = if shares_limit {
             options.idempotent_part(buckets)
         } else {

@@ -2,7 +2,7 @@
 //!
 //! A write has one *part* per shard, and each part is one transaction on the shard's primary. There
 //! is no atomicity across shards. The coordinator keeps no log of its writes and resumes none after
-//! a crash: the client retries.
+//! a crash: the client retries. The exception to one transaction per part is `delete_all`.
 //!
 //! 1. **Prepare** (`batch`, `single`, `update`, `delete`, `import`). Authorize and validate the
 //!    request, and embed its text. A crash leaves nothing behind.
@@ -41,6 +41,7 @@ mod batch;
 mod capacity;
 mod combine;
 mod delete;
+mod delete_all;
 mod embed;
 mod import;
 pub(crate) mod json_size;

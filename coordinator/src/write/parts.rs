@@ -59,8 +59,6 @@ pub(super) struct PartResult<T> {
     pub(super) units: Arc<[Unit]>,
     /// One value per unit, or counts to add up.
     pub(super) values: Result<Vec<T>, RequestError>,
-    /// True if the values come from an idempotency record.
-    pub(super) is_replayed: bool,
 }
 
 impl<'a> PartRouter<'a> {
@@ -133,7 +131,7 @@ impl<'a> PartRouter<'a> {
                 }
                 Ok(PartOutcome::Finished(IdempotentOutcome::Replayed(Replay { covered, values, missing }))) => {
                     unwritten.extend(missing);
-                    results.push(PartResult { units: covered.into(), values: Ok(values), is_replayed: true });
+                    results.push(PartResult { units: covered.into(), values: Ok(values) });
                     continue;
                 }
                 Ok(PartOutcome::Finished(IdempotentOutcome::Executed(values))) => Ok(values),
@@ -141,7 +139,7 @@ impl<'a> PartRouter<'a> {
                 Ok(PartOutcome::Finished(IdempotentOutcome::KeyReused)) => Err(RequestError::IdempotencyKeyReused),
                 Err(error) => Err(error),
             };
-            results.push(PartResult { units, values, is_replayed: false });
+            results.push(PartResult { units, values });
         }
 
         if !unwritten.is_empty() {
@@ -250,7 +248,7 @@ mod tests {
     use atoll_proto::api::problem::{FailureReason, ProblemCode, ShardFailure};
 
     fn total(results: Vec<Result<Vec<u64>, RequestError>>) -> Result<u64, RequestError> {
-        let part = |values| PartResult { units: Vec::new().into(), values, is_replayed: false };
+        let part = |values| PartResult { units: Vec::new().into(), values };
         total_count(results.into_iter().map(part).collect(), "delete")
     }
 

@@ -53,7 +53,7 @@ impl Writer {
         // Every copy of a reference collection must get the same rows, so list them first.
         // `any_copy` adds the matches that an interrupted update left in the other copies.
         let mut copies = self.references.begin_write(&mut scope, options.deadline).await?;
-        let max_matches = Some(MAX_UPDATE_ENTRIES + 1);
+        let max_matches = MAX_UPDATE_ENTRIES + 1;
         let matches = match &mut copies {
             Some(copies) => Some(copies.matching_ids(namespace, Some(filter), max_matches, options.deadline).await?),
             None => None,
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn rejection_states_whether_other_shards_were_updated() {
-        let part = |values| PartResult { units: Vec::new().into(), values, is_replayed: false };
+        let part = |values| PartResult { units: Vec::new().into(), values };
         let rejected = || part(Err(RequestError::invalid("/filter", "it is too broad")));
         let detail = |parts| total_updated(parts).unwrap_err().to_problem().detail;
         assert_eq!(detail(vec![rejected(), rejected()]), "no entry was updated, because it is too broad");

@@ -306,7 +306,8 @@ pub struct DeleteEntriesRequest {
     /// Selects the entries to delete. Required with `namespace`, and must state a condition.
     #[serde(default)]
     pub filter: Option<Filter>,
-    /// The maximum number of entries to delete by filter. Defaults to 100,000.
+    /// The maximum number of entries to delete by filter, in one transaction per shard. Without it,
+    /// all matching entries are deleted in batches.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 100_000))]
     pub limit: Option<u32>,

@@ -137,6 +137,8 @@ codes! {
     DeadlineExceeded = "deadline-exceeded", 504, "Deadline exceeded", true;
     /// The write may or may not have been committed.
     WriteOutcomeUnknown = "write-outcome-unknown", 504, "Write outcome unknown", true;
+    /// A delete has removed only some of its entries. The same request continues it.
+    DeleteIncomplete = "delete-incomplete", 504, "Delete incomplete", true;
     /// A worker's disk is nearly full, so its group accepts no writes but deletes.
     DiskFull = "disk-full", 507, "Disk full", false;
 }
@@ -174,6 +176,10 @@ pub struct Problem {
     pub errors: Vec<FieldError>,
     /// The shards that failed, if any.
     pub failures: Vec<ShardFailure>,
+    /// Present only with `delete-incomplete`: the number of deleted entries that no later response
+    /// counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted: Option<u64>,
 }
 
 /// A validation error in one request field.
@@ -259,6 +265,7 @@ impl Problem {
             traceparent: None,
             errors: Vec::new(),
             failures: Vec::new(),
+            deleted: None,
         }
     }
 

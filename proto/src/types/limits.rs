@@ -79,8 +79,10 @@ pub const MAX_SCHEDULE_BYTES: usize = 1_000;
 pub const MAX_PAGE_ENTRIES: u32 = 1_000;
 /// A page ends early once its values reach this total size.
 pub const MAX_PAGE_VALUE_BYTES: usize = 16 * 1024 * 1024;
-/// Maximum number of entries that one delete by filter removes.
+/// Maximum `limit` of a delete by filter.
 pub const MAX_DELETE_ENTRIES: u32 = 100_000;
+/// Maximum number of entries that a delete without a `limit` removes in one transaction.
+pub const DELETE_BATCH_ENTRIES: usize = 1_000;
 /// Maximum number of entries that the filter of an update may match.
 pub const MAX_UPDATE_ENTRIES: u32 = 100_000;
 /// Deadline of a request that does not specify one. It outlasts an election or a failover, for

@@ -200,7 +200,8 @@ impl System for Atoll {
         let limit = limits::MAX_PAGE_ENTRIES.to_string();
         let query = path::query(&[("prefix", Some(prefix.to_owned())), ("limit", Some(limit))]);
         let delete = async |namespace: String| {
-            self.client.delete(&self.path(&format!("/namespaces/{}", path::percent_encode(&namespace)))).await.map(drop)
+            self.client.delete_namespace(&self.collection, &namespace.parse()?, |_| {}).await?;
+            anyhow::Ok(())
         };
 
         loop {

@@ -126,14 +126,13 @@ pub async fn count(
     Ok(count.unsigned_abs())
 }
 
-/// Returns the IDs of at most `limit` matching entries of a namespace (all if `None`), in key
-/// order.
+/// Returns the IDs of at most `limit` matching entries of a namespace, in key order.
 pub async fn list_ids(
     pool: &WorkerPool,
     table: &ShardTable,
     namespace: &Namespace,
     filter: Option<&Expr>,
-    limit: Option<u32>,
+    limit: u32,
     deadline: Instant,
 ) -> Result<Vec<EntryId>, ShardError> {
     let mut sql = SqlBuilder::new("select key from ");
@@ -142,7 +141,7 @@ pub async fn list_ids(
         sql.push(" and ");
         push_condition(&mut sql, filter);
     }
-    sql.push(" order by key limit ").bind(limit.map(i64::from));
+    sql.push(" order by key limit ").bind(i64::from(limit));
 
     let malformed = |source| ShardError::MalformedRow { worker: pool.worker().to_owned(), source };
     let id = |row: &Row| {

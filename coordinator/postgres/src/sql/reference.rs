@@ -10,7 +10,6 @@
 //! that server's *copy lock*, and then confirms that it still holds the writer lock. Any later writer gets
 //! the copy lock after it, so a late statement cannot overwrite newer rows.
 
-use super::read::NOT_EXPIRED;
 use super::row;
 use super::write::set_excluded_content;
 use crate::pool::pipeline;
@@ -345,20 +344,6 @@ pub async fn sync_rows(
     }
 
     lock.write_copy(pool, table, &BoundStatement { text: &text, params }, deadline).await
-}
-
-/// Deletes a namespace's entries from this copy. The agent deletes the expired ones.
-pub async fn delete_namespace(
-    lock: &WriterLock,
-    pool: &WorkerPool,
-    table: &ShardTable,
-    namespace: &Namespace,
-    deadline: Instant,
-) -> Result<(), ShardError> {
-    let text = format!("delete from {} where namespace = $1 and {NOT_EXPIRED}", table.quoted());
-    let namespace = namespace.as_str();
-
-    lock.write_copy(pool, table, &BoundStatement { text: &text, params: vec![&namespace] }, deadline).await
 }
 
 /// Commits a write that changes no row, and so needs no lock.

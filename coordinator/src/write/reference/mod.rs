@@ -256,6 +256,11 @@ impl ReferenceWriter {
 }
 
 impl ReferenceWriteGuard<'_> {
+    /// Returns the copy that takes the write first.
+    pub(super) fn authoritative(&self) -> &ShardTarget {
+        &self.authoritative
+    }
+
     /// Releases the writer lock.
     async fn release(self) {
         let Self { writer_lock, _mutex_guard, .. } = self;
@@ -267,7 +272,7 @@ impl ReferenceWriteGuard<'_> {
         &mut self,
         namespace: &Namespace,
         filter: Option<&Expr>,
-        limit: Option<u32>,
+        limit: u32,
         deadline: Instant,
     ) -> Result<MatchingIds, RequestError> {
         let list_ids = |target: ShardTarget, until: Instant| async move {
@@ -312,26 +317,6 @@ impl ReferenceWriteGuard<'_> {
             // The write has committed, so it must not fail for lack of memory. A coordinator
             // propagates one chunk at a time.
             memory::exempt(Box::pin(self.sync_in_chunks(ids, deadline))).await;
-        }
-
-        self.finish(deadline).await
-    }
-
-    /// Like `propagate`, but for a namespace that was just deleted from the authoritative copy.
-    /// Deletes it from the secondary copies without listing its IDs.
-    pub(super) async fn propagate_namespace_delete(
-        mut self,
-        namespace: &Namespace,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        let deadline = deadline.max(Instant::now() + MIN_PROPAGATION_TIMEOUT);
-        if !self.secondaries.is_empty() && self.verify_lock() {
-            let lock = &self.writer_lock;
-            let delete_namespace = |secondary: ShardTarget, until: Instant| async move {
-                reference::delete_namespace(lock, &secondary.pool, &secondary.table, namespace, until).await
-            };
-            let responses = self.run_on_secondaries(deadline, delete_namespace).await;
-            self.record_responses(responses);
         }
 
         self.finish(deadline).await

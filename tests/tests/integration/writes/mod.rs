@@ -11,6 +11,7 @@ mod event_log;
 mod group_independence;
 mod idempotency_record;
 mod import_into_dropped_collection;
+mod large_deletes;
 mod namespace_quota;
 mod quorum_durability;
 mod reference_collections;

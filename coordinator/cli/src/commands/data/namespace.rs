@@ -9,7 +9,7 @@ use crate::output::{CliOutput, format_table, or_dash, pluralize, print_stderr};
 use atoll_client::{Client, path};
 use atoll_proto::Namespace;
 use atoll_proto::api::admin::ShardList;
-use atoll_proto::api::entry::{DeleteResponse, NamespaceInfo, NamespacePage};
+use atoll_proto::api::entry::{NamespaceInfo, NamespacePage};
 use atoll_proto::types::limits;
 use serde_json::json;
 
@@ -97,14 +97,21 @@ impl NamespaceCommand {
                     args.namespace, args.collection.collection
                 ))?;
 
-                let response = client.delete(&path::namespace(&args.collection.collection, &args.namespace)).await?;
-                output.print_response(&response, |deleted: DeleteResponse| {
-                    let noun = if deleted.deleted == 1 { "entry" } else { "entries" };
-                    format!("{} {noun} of namespace {} deleted", deleted.deleted, args.namespace)
-                })
+                delete(&args, client, output).await
             }
         }
     }
+}
+
+async fn delete(args: &NamespaceArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+    let report_progress = |deleted| print_stderr(format_args!("{deleted} entries deleted so far"));
+    let response = client.delete_namespace(&args.collection.collection, &args.namespace, report_progress).await?;
+    if output.json {
+        return output.print_line(json!(response));
+    }
+
+    let noun = if response.deleted == 1 { "entry" } else { "entries" };
+    output.print_line(format!("{} {noun} of namespace {} deleted", response.deleted, args.namespace))
 }
 
 async fn list(args: ListNamespacesArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {

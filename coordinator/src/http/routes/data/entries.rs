@@ -19,7 +19,10 @@ use atoll_proto::{CollectionName, ETag, EntryKey, Namespace};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// The default timeout of a delete that has no limit on its entries.
+pub(super) const UNLIMITED_DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Write a batch of entries.
 ///
@@ -153,6 +156,9 @@ pub(crate) async fn update_many(
 }
 
 /// Delete entries by ID, or by a filter within a namespace.
+///
+/// A filter without a `limit` deletes in batches. After `delete-incomplete`, send the same request
+/// again.
 #[utoipa::path(post, path = "/v1/collections/{c}/entries/delete", tag = "entries", params(("c" = CollectionName, Path)),
     request_body = DeleteEntriesRequest,
     responses((status = 200, description = "The number of deleted entries", body = DeleteResponse)))]
@@ -162,7 +168,10 @@ pub(crate) async fn delete_many(
     options: RequestOptions,
     body: JsonBody<DeleteEntriesRequest>,
 ) -> ApiResult<Response> {
-    let options = options.into_write_options(&body.raw);
+    let is_unlimited = body.value.ids.is_none() && body.value.limit.is_none();
+    let deadline = if is_unlimited { options.deadline_or(UNLIMITED_DELETE_TIMEOUT) } else { options.deadline };
+    let options = WriteOptions { deadline, ..options.into_write_options(&body.raw) };
+
     let deleted = app.writer.delete_entries(&collection, body.value, &options).await?;
     Ok(with_session_token(&options, Json(DeleteResponse { deleted })))
 }

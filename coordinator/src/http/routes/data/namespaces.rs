@@ -1,6 +1,6 @@
 //! Handlers that list, locate and delete namespaces.
 
-use super::entries::with_session_token;
+use super::entries::{UNLIMITED_DELETE_TIMEOUT, with_session_token};
 use crate::http::extract::json::Json;
 use crate::http::extract::request_options::RequestOptions;
 use crate::http::extract::uri::{PathParams, QueryParams};
@@ -14,9 +14,6 @@ use atoll_proto::{CollectionName, Namespace};
 use axum::extract::State;
 use axum::response::Response;
 use serde::Deserialize;
-use std::time::Duration;
-
-const DEFAULT_DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -83,6 +80,8 @@ pub(crate) async fn show(
 }
 
 /// Delete every entry of a namespace.
+///
+/// The entries are deleted in batches. After `delete-incomplete`, send the same request again.
 #[utoipa::path(delete, path = "/v1/collections/{c}/namespaces/{ns}", tag = "namespaces",
     params(("c" = CollectionName, Path), ("ns" = Namespace, Path)),
     responses((status = 200, description = "The number of deleted entries", body = DeleteResponse)))]
@@ -91,7 +90,7 @@ pub(crate) async fn delete(
     PathParams((collection, namespace)): PathParams<(CollectionName, Namespace)>,
     options: RequestOptions,
 ) -> ApiResult<Response> {
-    let deadline = options.deadline_or(DEFAULT_DELETE_TIMEOUT);
+    let deadline = options.deadline_or(UNLIMITED_DELETE_TIMEOUT);
     let options = WriteOptions { deadline, ..options.into_write_options(b"") };
     let deleted = app.writer.delete_namespace(&collection, &namespace, &options).await?;
     Ok(with_session_token(&options, Json(DeleteResponse { deleted })))

@@ -1,16 +1,19 @@
-//! Deletes entries of one shard: by ID, by filter, or conditionally on an ETag.
+//! Deletes entries of one shard: by ID, by filter up to a limit, or conditionally on an ETag.
+//! [`batch`] serves the deletes that have no limit.
 
-use super::filter::push_condition;
-use super::idempotency::{
-    IdempotentOutcome, IdempotentPart, UnitOutcome, begin_or_replay, record_and_commit, run_write,
-};
-use super::matching_keys::{self, KeySelection};
-use super::read::NOT_EXPIRED;
-use super::row::has_etag;
+pub mod batch;
+
 use crate::pool::pipeline::{self, BoundStatement, PlanMode, WriteOutput};
 use crate::pool::statement::SqlBuilder;
 use crate::pool::{ShardError, WorkerPool};
 use crate::sql::ShardTable;
+use crate::sql::filter::push_condition;
+use crate::sql::idempotency::{
+    IdempotentOutcome, IdempotentPart, UnitOutcome, begin_or_replay, record_and_commit, run_write,
+};
+use crate::sql::matching_keys::{self, KeySelection};
+use crate::sql::read::NOT_EXPIRED;
+use crate::sql::row::has_etag;
 use atoll_core::filter::Expr;
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::{ETag, Namespace};
@@ -51,14 +54,13 @@ pub async fn by_ids(
     run_delete(pool, table, &sql, idempotency, deadline).await
 }
 
-/// Deletes at most `limit` matching entries of a namespace (all if `None`), and returns their
-/// number.
+/// Deletes at most `limit` matching entries of a namespace, and returns their number.
 pub async fn by_filter(
     pool: &WorkerPool,
     table: &ShardTable,
     namespace: &Namespace,
     filter: Option<&Expr>,
-    limit: Option<u32>,
+    limit: u32,
     idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
@@ -71,7 +73,7 @@ pub async fn by_filter(
         push_condition(&mut sql, filter);
     }
 
-    sql.push(" order by namespace, key limit ").bind(limit.map(i64::from)).push(" for update), gone as (delete from ");
+    sql.push(" order by namespace, key limit ").bind(i64::from(limit)).push(" for update), gone as (delete from ");
     sql.push(&quoted).push(" as e using doomed as d where e.namespace = d.namespace and e.key = d.key returning 1)");
     sql.push(" select count(*) from gone");
 
@@ -84,7 +86,7 @@ pub async fn in_buckets(
     pool: &WorkerPool,
     table: &ShardTable,
     selection: KeySelection<'_>,
-    limit: Option<u32>,
+    limit: u32,
     idempotency: Option<IdempotentPart<'_>>,
     deadline: Instant,
 ) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
@@ -100,7 +102,7 @@ pub async fn in_buckets(
         let mut deleted = 0_u64;
         let mut after = None;
         loop {
-            let wanted = limit.map_or(CHUNK_KEYS, |limit| (limit - deleted as u32).min(CHUNK_KEYS));
+            let wanted = (limit - deleted as u32).min(CHUNK_KEYS);
             let locked = matching_keys::lock(session, table, selection, after.take(), wanted).await?;
             let keys = &locked.rows;
 
@@ -108,7 +110,7 @@ pub async fn in_buckets(
             pipeline::run_sequentially(session, &[statement]).await?;
             deleted += keys.len() as u64;
 
-            if keys.len() < wanted as usize || limit.map(u64::from) == Some(deleted) {
+            if keys.len() < wanted as usize || deleted == u64::from(limit) {
                 return record_and_commit(session, &transaction, table, idempotency, vec![deleted]).await;
             }
             after = keys.last().cloned();
