@@ -3,7 +3,7 @@
 //!
 //! - A [`SharedQuota`] rejects what exceeds a key's share: requests, streams, permits to wait for
 //!   a failover, and the [`memory`] of requests.
-//! - A worker's [`Scheduler`] makes requests wait for permits: for connections, agent calls, exports,
+//! - A worker's [`Scheduler`] makes requests wait for permits: for connections, agent calls, backups,
 //!   large exact scans and lock waits.
 //! - A [`FairSemaphore`] is a scheduler with one class: for embedder calls, recall measurements or
 //!   the CPUs of large requests.

@@ -93,19 +93,6 @@ impl Scheduler {
         Ok(permit)
     }
 
-    /// Waits for a permit to run an export. A backup also waits for its reserve, and takes the
-    /// first of the two. Returns `None` at the deadline. Cancel safe.
-    pub async fn acquire_export(&self, deadline: Instant) -> Option<Permit> {
-        let is_backup = current().account.is_admin_route;
-
-        tokio::select! {
-            biased;
-            Ok(permit) = self.acquire(WorkClass::Export, deadline) => Some(permit),
-            Ok(permit) = self.acquire(WorkClass::BackupReserve, deadline), if is_backup => Some(permit),
-            else => None,
-        }
-    }
-
     fn enter(&self, class: WorkClass) -> Result<Entry, AcquireError> {
         let claimant = current();
         if !class.applies_to(claimant) {

@@ -78,22 +78,6 @@ async fn backlog_of_a_hung_worker_runs_without_permits() {
     assert_eq!(scheduler.waiting(), 0);
 }
 
-#[tokio::test(start_paused = true)]
-async fn backup_starts_while_exports_hold_all_permits() {
-    let scheduler = worker(5);
-    let acquire = |claimant| scope(claimant, scheduler.acquire_export(in_a_minute()));
-    let exports = [tenant(1), tenant(2), tenant(3)].map(|claimant| acquire(claimant).now_or_never().flatten());
-    assert_eq!(exports.each_ref().map(Option::is_some), [true, true, false]);
-
-    let mut backup = tenant(4);
-    backup.account.is_admin_route = true;
-    let reserve = acquire(backup).now_or_never().flatten();
-    assert!(reserve.is_some());
-
-    assert!(acquire(backup).await.is_none() && acquire(tenant(3)).await.is_none());
-    assert!(scheduler.0.state.lock().waiters.is_empty());
-}
-
 /// Requests a connection with a timeout of `timeout_ms` from a pool whose permits are all held for
 /// `release_after_ms`.
 async fn wait_for_connection(timeout_ms: u64, release_after_ms: u64, responds: bool) -> Result<(), AcquireError> {

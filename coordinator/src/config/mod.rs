@@ -203,7 +203,7 @@ pub struct RequestLimits {
     /// Default request deadline, in milliseconds.
     pub deadline_ms: u64,
     /// Maximum deadline that a request may set, in milliseconds. Streams have no deadline, but each
-    /// SQL statement is limited to 300 s in an import and to 4 h in an export.
+    /// SQL statement is limited to 300 s in an import or an export.
     pub deadline_ms_max: u64,
     /// Maximum number of concurrent requests, which API keys share. Further requests get status
     /// 429. Administrators have a reserve on top.

@@ -1,28 +1,36 @@
-//! Streams the entries of a collection or namespace, one shard after another. Each shard is read
-//! from its own snapshot.
+//! Streams the entries of a collection or namespace, one shard after another and each shard in pages.
 //!
-//! If resharding replaces a shard before its turn, the export continues with the new layout. It
-//! skips the rows that belonged to a finished shard, so each row is sent once.
+//! An export is not a snapshot. Each page is a read of its own, which follows moves and failovers. If
+//! resharding replaces an unfinished shard, the export continues with the new layout. It skips the rows
+//! that it has passed in an earlier layout, so each row is sent once.
 
 use super::EntryReader;
 use crate::routing::error::RequestError;
-use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, RoutingWatch, ShardTarget, retry_across_move};
+use crate::routing::failover_retry::{FailoverWaiter, WaitPermit};
+use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
 use crate::routing::worker_span;
 use crate::traces;
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_core::routing::{RoutingTable, ShardRoute};
-use atoll_fairness::STREAM_CHANNEL_ITEMS;
+use atoll_fairness::memory::MemoryError;
+use atoll_fairness::{MemorySize, STREAM_CHANNEL_ITEMS, send_sized};
 use atoll_postgres::pool::{ShardError, WorkerPools};
-use atoll_postgres::sql::export;
+use atoll_postgres::sql::export::{self, ExportCursor, ExportPage};
 use atoll_proto::api::entry::Entry;
 use atoll_proto::types::shard_map::ShardMap;
 use atoll_proto::{CatalogVersion, CollectionName, Namespace, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+
+/// Timeout for one page, including its retries. A page may have to scan past many expired rows.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Delay before a page is read again after a lack of capacity or memory.
+const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A running export or backup.
 pub struct ReadStream<T> {
@@ -37,6 +45,7 @@ pub struct ReadStream<T> {
 struct ExportTask {
     routing_watch: RoutingWatch,
     workers: Arc<WorkerPools>,
+    failover_waiter: FailoverWaiter,
     scope: CollectionScope,
     /// `None` exports all namespaces.
     namespace: Option<Namespace>,
@@ -45,14 +54,22 @@ struct ExportTask {
     sender: mpsc::Sender<Result<Entry, RequestError>>,
 }
 
-/// The shards that an export has finished, by layout version.
+/// The shards that an export has left, by layout version.
 #[derive(Default)]
-struct ExportProgress(BTreeMap<CatalogVersion, FinishedShards>);
+struct ExportProgress(BTreeMap<CatalogVersion, LayoutProgress>);
 
-/// The shards that an export has finished in one layout.
-struct FinishedShards {
+/// The shards that an export has left in one layout.
+struct LayoutProgress {
     shard_map: Arc<ShardMap>,
-    range_versions: BTreeMap<ShardId, CatalogVersion>,
+    shards: BTreeMap<ShardId, ShardProgress>,
+}
+
+/// The state in which an export has left a shard.
+enum ShardProgress {
+    /// All rows of the range with this version were sent.
+    Finished(CatalogVersion),
+    /// Resharding replaced the shard. The rows before the cursor were sent.
+    Interrupted(ExportCursor),
 }
 
 impl EntryReader {
@@ -75,17 +92,23 @@ impl EntryReader {
         let mut task = ExportTask {
             routing_watch: self.routing_watch.clone(),
             workers: self.workers.clone(),
+            failover_waiter: self.failover_waiter.clone(),
             scope,
             namespace: namespace.cloned(),
             session,
             progress: ExportProgress::default(),
-            sender,
+            sender: sender.clone(),
         };
 
         let producer = tokio::spawn(traces::inherit(atoll_fairness::inherit(async move {
-            if let Err(error) = task.run().await {
+            let result = tokio::select! {
+                result = task.run() => result,
+                () = sender.closed() => return,
+            };
+
+            if let Err(error) = result {
                 // Sending fails only if the client is gone.
-                let _ = task.sender.send(Err(error)).await;
+                let _ = sender.send(Err(error)).await;
             }
         })));
 
@@ -103,18 +126,11 @@ impl ExportTask {
                 continue;
             }
 
-            let (target, result) = self.export_shard(target).await;
-            match result {
-                Ok(Some(_)) => {
-                    // Tables are addressed by name, so check that the collection was not dropped
-                    // and recreated.
-                    self.scope.refresh(&self.routing_watch)?;
-                    self.progress.finish(&self.scope.routing, &route);
-                }
-                Ok(None) => return Err(RequestError::DeadlineExceeded),
-                // No row was sent, and the next pass adopts the new layout.
-                Err(ShardError::Stale { .. }) if target.is_resharded(&self.routing_watch) => {}
-                Err(error) => return Err(target.read_error(error)),
+            let progress = Box::pin(self.export_shard(target)).await?;
+            let is_resharded = matches!(progress, ShardProgress::Interrupted(_));
+            self.progress.record(&self.scope.routing, route.shard, progress);
+            if is_resharded {
+                self.scope = self.scope.refresh(&self.routing_watch)?;
             }
         }
 
@@ -129,52 +145,89 @@ impl ExportTask {
         Ok(routes.iter().find(|route| !self.progress.is_finished(route)).cloned())
     }
 
-    /// Sends a shard's rows, except those of finished shards. Returns the last target, and the number
-    /// of sent rows or `None` if the client is gone.
-    async fn export_shard(&self, target: ShardTarget) -> (ShardTarget, Result<Option<u64>, ShardError>) {
-        let Self { routing_watch, workers, scope, namespace, session, progress, sender } = self;
-        let namespace = namespace.as_ref().map(Namespace::as_str);
-        let catalog_version = scope.routing.version;
-        let layout_version = scope.routing.layout_version;
+    /// Sends a shard's rows, except those that the export has passed in an earlier layout.
+    async fn export_shard(&self, target: ShardTarget) -> Result<ShardProgress, RequestError> {
+        let layout_version = self.scope.routing.layout_version;
+        let mut cursor = ExportCursor::default();
 
-        let export = |target: ShardTarget| async move {
-            target.check_not_superseded(session, catalog_version)?;
-            let is_wanted = |entry: &Entry| !progress.covers(layout_version, &entry.namespace, &entry.key);
+        loop {
+            let (target, result) = self.read_page(&target, &cursor).await;
+
+            // Tables are addressed by name, so check that the collection was not dropped and recreated.
+            self.scope.refresh(&self.routing_watch)?;
+            let ExportPage { entries, next } = match result {
+                Ok(page) => page,
+                Err(_) if target.is_resharded(&self.routing_watch) => return Ok(ShardProgress::Interrupted(cursor)),
+                Err(error) => return Err(target.read_error(error)),
+            };
+
+            for entry in entries.rows {
+                let bytes = entry.memory_bytes();
+                let is_wanted = !self.progress.covers(layout_version, &entry.namespace, &entry.key);
+                if is_wanted && !send_sized(&self.sender, Ok(entry), bytes).await {
+                    return Err(RequestError::DeadlineExceeded);
+                }
+            }
+
+            let Some(next) = next else { return Ok(ShardProgress::Finished(target.route.range_version)) };
+            cursor = next;
+        }
+    }
+
+    /// Reads one page from the shard's current primary, and returns the last target too. Waits out an
+    /// overload, because the client cannot resume an export.
+    async fn read_page(
+        &self,
+        target: &ShardTarget,
+        cursor: &ExportCursor,
+    ) -> (ShardTarget, Result<ExportPage, ShardError>) {
+        let namespace = self.namespace.as_ref().map(Namespace::as_str);
+        let deadline = Instant::now() + PAGE_TIMEOUT;
+        let permit = WaitPermit::default();
+        let read = |target: ShardTarget| async move {
+            target.check_not_superseded(&self.session, self.scope.routing.version)?;
             let span = worker_span::sql("export", &target);
-            span.finish(export::export(&target.pool, &target.table, namespace, is_wanted, sender).await)
+            span.finish(export::page(&target.pool, &target.table, namespace, cursor, deadline).await)
         };
 
-        // Earlier shards may have taken hours, during which this one may have moved or failed over.
-        let target = target.refresh(routing_watch, workers).unwrap_or(target);
-        let result = export(target.clone()).await;
+        loop {
+            let (target, result) = self.failover_waiter.read_with_failover(target, deadline, &permit, read).await;
+            let is_overloaded =
+                matches!(result, Err(ShardError::Overloaded { .. } | ShardError::Memory(MemoryError::Overloaded)));
+            if !is_overloaded || Instant::now() + OVERLOAD_RETRY_DELAY >= deadline {
+                return (target, result);
+            }
 
-        // The latest routing table may be stale too. Retrying is safe, because no rows were sent if
-        // the table or the primary was missing.
-        let deadline = Instant::now() + CUTOVER_WAIT_TIMEOUT;
-        retry_across_move(routing_watch, workers, target, deadline, export, result).await
+            sleep(OVERLOAD_RETRY_DELAY).await;
+        }
     }
 }
 
 impl ExportProgress {
-    /// Records that the shard at `route`, which comes from `routing`, has been exported.
-    fn finish(&mut self, routing: &RoutingTable, route: &ShardRoute) {
-        debug_assert!(!self.is_finished(route), "a shard is exported only once");
+    /// Records the state in which the export has left a shard of `routing`.
+    fn record(&mut self, routing: &RoutingTable, shard: ShardId, progress: ShardProgress) {
+        let new_layout = || LayoutProgress { shard_map: routing.shard_map().clone(), shards: BTreeMap::new() };
+        let layout = self.0.entry(routing.layout_version).or_insert_with(new_layout);
 
-        let new_layout = || FinishedShards { shard_map: routing.shard_map().clone(), range_versions: BTreeMap::new() };
-        let finished = self.0.entry(routing.layout_version).or_insert_with(new_layout);
-        finished.range_versions.insert(route.shard, route.range_version);
+        let previous = layout.shards.insert(shard, progress);
+        debug_assert!(previous.is_none(), "a shard is exported only once in each layout");
     }
 
     /// Returns true if the shard has been exported, and its range has not changed since.
     fn is_finished(&self, route: &ShardRoute) -> bool {
-        self.0.values().any(|finished| finished.range_versions.get(&route.shard) == Some(&route.range_version))
+        let mut visits = self.0.values().filter_map(|layout| layout.shards.get(&route.shard));
+        visits.any(|progress| matches!(progress, ShardProgress::Finished(version) if *version == route.range_version))
     }
 
-    /// Returns true if an entry belonged to a shard when that shard was exported. The shards of one
-    /// layout do not overlap, so only the layouts before `current_layout` are checked.
+    /// Returns true if the export has passed an entry's ID in the shard to which it belonged. The shards
+    /// of one layout do not overlap, so only the layouts before `current_layout` are checked.
     fn covers(&self, current_layout: CatalogVersion, namespace: &str, key: &str) -> bool {
-        self.0.range(..current_layout).any(|(_, FinishedShards { shard_map, range_versions })| {
-            shard_map.shard_of(namespace, key).is_some_and(|shard| range_versions.contains_key(&shard))
+        self.0.range(..current_layout).any(|(_, LayoutProgress { shard_map, shards })| {
+            match shard_map.shard_of(namespace, key).and_then(|shard| shards.get(&shard)) {
+                Some(ShardProgress::Finished(_)) => true,
+                Some(ShardProgress::Interrupted(cursor)) => cursor.has_passed(namespace, key),
+                None => false,
+            }
         })
     }
 }
@@ -201,7 +254,7 @@ mod tests {
                         let is_stored = routing.shard_map().shard_of(namespace, key) == Some(route.shard);
                         *count += u32::from(is_stored && !progress.covers(routing.layout_version, namespace, key));
                     }
-                    progress.finish(routing, route);
+                    progress.record(routing, route.shard, ShardProgress::Finished(route.range_version));
                     assert!(progress.is_finished(route));
                 }
             }

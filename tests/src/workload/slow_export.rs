@@ -2,8 +2,7 @@
 //! stream is in progress.
 
 use crate::api::client::TestClient;
-use crate::cluster::layout::WorkerLayout;
-use crate::cluster::{Cluster, sql};
+use crate::cluster::sql;
 use crate::support::poll;
 use atoll_client::{Method, StreamingResponse};
 use atoll_proto::error_chain;
@@ -12,10 +11,10 @@ use serde_json::Value;
 use std::time::Duration;
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Finds export queries whose transaction has been open for 3 s, which indicates backpressure from
-/// the client.
-const STALLED_EXPORTS_SQL: &str = "select pid::text from pg_stat_activity
-                        where query like '%order by namespace, key' and xact_start < now() - interval '3 seconds'";
+/// Selects a row unless an export has read a page in the last second.
+const IS_STALLED_SQL: &str = "select 1 where not exists (select from pg_stat_activity
+    where application_name = 'atoll' and query like '%total_bytes%'
+      and (state = 'active' or state_change > now() - interval '1 second'))";
 
 /// A streaming response of which only the first chunk has been read.
 #[derive(Debug)]
@@ -25,22 +24,19 @@ pub struct SlowExport {
 }
 
 impl SlowExport {
-    /// Starts an export, waits until its query stalls on a worker, and also returns that worker.
-    ///
-    /// The collection must be larger than the buffers between PostgreSQL and the client.
-    pub async fn start(cluster: &Cluster, client: &TestClient, collection: &str) -> (Self, WorkerLayout) {
-        let export = Self::open(client, &format!("/v1/collections/{collection}/export")).await;
-        let workers = cluster.layout().workers;
-        let worker = poll::until("the export to stall on a worker", STALL_TIMEOUT, async || {
-            for worker in &workers {
-                if !sql::rows(&worker.dsn, STALLED_EXPORTS_SQL).await.is_empty() {
-                    return Ok(worker.clone());
-                }
-            }
-            Err("no export query is stalled".to_owned())
+    /// Starts an export. It stalls if the collection is larger than the buffers between the coordinator
+    /// and the client.
+    pub async fn start(client: &TestClient, collection: &str) -> Self {
+        Self::open(client, &format!("/v1/collections/{collection}/export")).await
+    }
+
+    /// Waits until no export reads from the server at `dsn`.
+    pub async fn wait_until_stalled(dsn: &str) {
+        poll::until("the export to stall", STALL_TIMEOUT, async || {
+            let is_stalled = !sql::rows(dsn, IS_STALLED_SQL).await.is_empty();
+            if is_stalled { Ok(()) } else { Err("it is reading".to_owned()) }
         })
         .await;
-        (export, worker)
     }
 
     /// Starts a backup. When this returns, the backup has taken its snapshot on every server.

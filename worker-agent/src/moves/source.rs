@@ -62,7 +62,7 @@ pub(super) async fn execute(
         }
         MoveOperation::DropRetiredSchema => {
             let dropped = copies::drop_retired(session, spec).await;
-            pending_if_locked(dropped, "exports that still read the retired schema must finish")
+            pending_if_locked(dropped, "backups that still read the retired schema must finish")
         }
         MoveOperation::CreateCopy
         | MoveOperation::CopyRows

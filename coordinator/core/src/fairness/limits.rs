@@ -12,10 +12,8 @@ const UNLIMITED: usize = usize::MAX;
 /// one write at a time has such a connection, and a pool has at least 2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WorkClass {
-    /// An export or backup, which holds a connection for as long as its client takes to read.
-    Export,
-    /// An alternative to `Export` that only a backup may request.
-    BackupReserve,
+    /// A backup, which holds a connection until it has read all servers.
+    Backup,
     /// A large exact scan that runs because a vector index is unavailable.
     FallbackScan,
     /// A request that is blocked by a lock other than a table's, until the request ends.
@@ -59,7 +57,7 @@ pub struct WorkerSize {
 
 impl WorkerSize {
     /// Returns the limits of each class of work on the worker.
-    pub fn limits(self) -> [(WorkClass, ClassLimits); 8] {
+    pub fn limits(self) -> [(WorkClass, ClassLimits); 7] {
         let Self { connections, cpus, max_waiters } = self;
         debug_assert!(connections >= 2, "half of the pool is at least 1 connection");
 
@@ -72,8 +70,7 @@ impl WorkerSize {
         let per_key = ClassLimits { permits: UNLIMITED, share: Some(key_share), max_waiters };
 
         [
-            (WorkClass::Export, ClassLimits::with_headroom(third)),
-            (WorkClass::BackupReserve, ClassLimits::fair(1)),
+            (WorkClass::Backup, ClassLimits::with_headroom(third)),
             (WorkClass::FallbackScan, ClassLimits::fair((cpus / 2).clamp(1, half))),
             (WorkClass::RowWait, ClassLimits { max_waiters: 0, ..ClassLimits::fifo(max_waiters) }),
             (WorkClass::LockWait, ClassLimits::fifo(third)),
@@ -155,8 +152,7 @@ mod tests {
         });
 
         let expected = [
-            (WorkClass::Export, 5, Some([5, 3]), UNLIMITED),
-            (WorkClass::BackupReserve, 1, Some([1, 1]), UNLIMITED),
+            (WorkClass::Backup, 5, Some([5, 3]), UNLIMITED),
             (WorkClass::FallbackScan, 2, Some([2, 2]), UNLIMITED),
             (WorkClass::RowWait, 256, None, 0),
             (WorkClass::LockWait, 5, None, UNLIMITED),

@@ -219,14 +219,13 @@ impl WorkerPool {
         self.scheduler.record_search(service_time);
     }
 
-    /// Waits for a permit to run an export or a backup. The permits keep a few slow clients from
-    /// occupying the pool.
+    /// Waits for a permit to run a backup. The permits keep backups from occupying the pool.
     ///
     /// # Errors
     ///
     /// Returns `Overloaded` at the deadline.
-    pub async fn export_permit(&self, deadline: Instant) -> Result<Permit, ShardError> {
-        self.scheduler.acquire_export(deadline).await.ok_or_else(|| self.overloaded_error())
+    pub async fn backup_permit(&self, deadline: Instant) -> Result<Permit, ShardError> {
+        self.acquire(WorkClass::Backup, deadline).await
     }
 
     /// Waits for a permit to search the index of the worker's agent.

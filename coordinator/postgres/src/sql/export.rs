@@ -1,162 +1,122 @@
-//! Streams the entries of one table. The backup code in `snapshot` shares its helpers.
+//! Reads one table's entries for an export, in pages. Each page is one statement that is read to its
+//! end at once, so an export's client never holds a connection or a snapshot.
 
 use super::read::NOT_EXPIRED;
-use super::row;
-use crate::pool::unless_superseded;
-use crate::pool::{ShardError, WorkerPool};
-use crate::sql::ShardTable;
-use atoll_fairness::send_sized;
+use super::wal_position::{self, LsnTracking};
+use super::{ShardTable, row};
+use crate::pool::pipeline::BoundStatement;
+use crate::pool::session::ReadSettings;
+use crate::pool::statement::SqlBuilder;
+use crate::pool::{ReservedRows, ShardError, WorkerPool};
+use atoll_fairness::MemorySize;
 use atoll_proto::api::entry::Entry;
-use futures::TryStreamExt;
-use std::pin::pin;
-use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout, timeout_at};
-use tokio_postgres::{Row, RowStream};
+use tokio::time::Instant;
+use tokio_postgres::Row;
 
-/// Timeout for the short steps around an export, such as opening or committing its transaction.
-pub(super) const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for exporting one shard.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
+/// A page ends with the entry at which it reaches this size.
+const PAGE_BYTES: i64 = 1024 * 1024;
+const FIRST_PAGE_ENTRIES: usize = 100;
+const MAX_PAGE_ENTRIES: usize = 2_000;
 
-/// Sends the wanted entries of a shard, or of one of its namespaces, in ID order from one snapshot.
-/// The channel provides backpressure. Returns the number of sent entries, or `None` if the receiver
-/// was dropped.
-///
-/// The caller must drop the receiver if its client stops reading, because an export holds a
-/// connection and a snapshot that blocks vacuum.
-///
-/// # Errors
-///
-/// Returns `Stale` before sending any entry if the server is not a primary. Other errors can occur
-/// mid-stream.
-pub async fn export<E>(
-    pool: &WorkerPool,
-    table: &ShardTable,
-    namespace: Option<&str>,
-    is_wanted: impl Fn(&Entry) -> bool,
-    sender: &mpsc::Sender<Result<Entry, E>>,
-) -> Result<Option<u64>, ShardError> {
-    unless_superseded(pool, stream_table(pool, table, namespace, is_wanted, sender)).await
+/// The position of an export in one table. The default is the table's start.
+#[derive(Debug, Clone)]
+pub struct ExportCursor {
+    /// The ID of the last entry that was read. Namespaces and keys are never empty, so every ID sorts
+    /// after the empty pair.
+    namespace: String,
+    key: String,
+    /// The number of rows to examine for the next page. It follows the size of the previous page,
+    /// because PostgreSQL also measures the rows that do not fit.
+    limit: usize,
 }
 
-async fn stream_table<E>(
+/// Some consecutive entries, in ID order.
+#[derive(Debug)]
+pub struct ExportPage {
+    pub entries: ReservedRows<Entry>,
+    /// `None` after the table's last page.
+    pub next: Option<ExportCursor>,
+}
+
+/// An entry, with the size of its page up to and including it.
+struct PageEntry {
+    entry: Entry,
+    total_bytes: i64,
+}
+
+impl MemorySize for PageEntry {
+    fn memory_bytes(&self) -> usize {
+        self.entry.memory_bytes()
+    }
+}
+
+impl Default for ExportCursor {
+    fn default() -> Self {
+        Self { namespace: String::new(), key: String::new(), limit: FIRST_PAGE_ENTRIES }
+    }
+}
+
+impl ExportCursor {
+    /// Returns true if an ID sorts before the next page.
+    pub fn has_passed(&self, namespace: &str, key: &str) -> bool {
+        (namespace, key) <= (self.namespace.as_str(), self.key.as_str())
+    }
+}
+
+/// Returns the page at `cursor` of a table, or of one of its namespaces.
+pub async fn page(
     pool: &WorkerPool,
     table: &ShardTable,
     namespace: Option<&str>,
-    is_wanted: impl Fn(&Entry) -> bool,
-    sender: &mpsc::Sender<Result<Entry, E>>,
-) -> Result<Option<u64>, ShardError> {
-    let text = format!(
-        "select {} from {} where {NOT_EXPIRED} and ($1::text is null or namespace = $1) order by namespace, key",
+    cursor: &ExportCursor,
+    deadline: Instant,
+) -> Result<ExportPage, ShardError> {
+    let sql = page_sql(table, namespace, cursor);
+    let statement = BoundStatement { text: &sql.text, params: sql.params() };
+    // Any plan but a scan of the primary key would sort all remaining rows for each page.
+    let settings = ReadSettings::with_deadline(deadline).force_index_scan();
+    let decode = |row: &Row| -> Result<PageEntry, ShardError> {
+        let entry = row::entry(pool.worker(), table, row::ALL_FIELDS, row)?;
+        let total_bytes =
+            row.try_get("total_bytes").map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
+        Ok(PageEntry { entry, total_bytes })
+    };
+
+    let read = wal_position::read(pool, table.read_access(), &settings, statement, LsnTracking::Off, deadline, decode);
+    let ReservedRows { rows, memory } = read.await?.value;
+
+    let last_of_full_page = rows.last().filter(|last| rows.len() == cursor.limit || last.total_bytes >= PAGE_BYTES);
+    let next = last_of_full_page.map(|PageEntry { entry, .. }| ExportCursor {
+        namespace: entry.namespace.clone(),
+        key: entry.key.clone(),
+        limit: (2 * rows.len()).min(MAX_PAGE_ENTRIES),
+    });
+
+    let rows = rows.into_iter().map(|row| row.entry).collect();
+    Ok(ExportPage { entries: ReservedRows { rows, memory }, next })
+}
+
+fn page_sql(table: &ShardTable, namespace: Option<&str>, cursor: &ExportCursor) -> SqlBuilder {
+    let order = if namespace.is_some() { "order by key" } else { "order by namespace, key" };
+    let vector_bytes = table.settings.dimensions.unwrap_or(0) as usize * size_of::<f32>();
+
+    let mut sql = SqlBuilder::new(format!(
+        "select * from (select *, sum(bytes) over ({order} rows unbounded preceding) as total_bytes \
+         from (select {}, {vector_bytes} + octet_length(namespace) + octet_length(key) \
+         + coalesce(octet_length(value), 0) + coalesce(octet_length(metadata::text), 0) \
+         + coalesce(octet_length(tags::text), 0) as bytes from {} where {NOT_EXPIRED} and ",
         row::columns(table, row::ALL_FIELDS),
         table.quoted()
-    );
-    let timed_out = |_| ShardError::DeadlineExceeded { worker: pool.worker().to_owned() };
+    ));
 
-    let open_deadline = Instant::now() + CONTROL_TIMEOUT;
-    let _permit = pool.export_permit(open_deadline).await?;
-    let mut connection = pool.connection(open_deadline).await?;
-    let session = connection.start();
-
-    let begin = begin_snapshot_sql(EXPORT_TIMEOUT, [table]);
-    let opened = timeout_at(open_deadline, async {
-        session.batch_execute(&session.opening_sql(&begin)).await?;
-        session.prepare_cached(&text).await
-    });
-    let statement = opened.await.map_err(timed_out)?.map_err(|error| pool.handle_error(error))?;
-
-    // The server buffers a few KB before it sends any row, which takes long if most rows have
-    // expired.
-    let rows = timeout(EXPORT_TIMEOUT, session.query_raw(&statement, [namespace]));
-    let Some(rows) = unless_closed(sender, rows).await else { return Ok(None) };
-    let rows = rows.map_err(timed_out)?.map_err(|error| pool.handle_error(error))?;
-
-    let decode = |row: &Row| {
-        row::entry(pool.worker(), table, row::ALL_FIELDS, row).map(|entry| is_wanted(&entry).then_some(entry))
-    };
-    let Some(count) = send_rows(pool, rows, EXPORT_TIMEOUT, sender, decode).await? else {
-        // Dropping the connection cancels the statement.
-        return Ok(None);
-    };
-
-    let committed = timeout(CONTROL_TIMEOUT, session.batch_execute("commit")).await;
-    committed.map_err(timed_out)?.map_err(|error| pool.handle_error(error))?;
-    connection.finish();
-    Ok(Some(count))
-}
-
-/// Sends each row that decodes to an item. Returns the number of items, or `None` if the receiver
-/// was dropped.
-pub(super) async fn send_rows<T, E>(
-    pool: &WorkerPool,
-    rows: RowStream,
-    max_duration: Duration,
-    sender: &mpsc::Sender<Result<T, E>>,
-    decode: impl Fn(&Row) -> Result<Option<T>, ShardError>,
-) -> Result<Option<u64>, ShardError> {
-    let mut rows = pin!(rows);
-    let deadline = Instant::now() + max_duration;
-    let mut sent = 0;
-
-    loop {
-        let next = timeout_at(deadline, rows.try_next());
-        let Some(next) = unless_closed(sender, next).await else { return Ok(None) };
-        let next = next.map_err(|_| ShardError::DeadlineExceeded { worker: pool.worker().to_owned() })?;
-        let Some(row) = next.map_err(|error| pool.handle_error(error))? else { return Ok(Some(sent)) };
-        let Some(item) = decode(&row)? else { continue };
-
-        let bytes = row.raw_size_bytes();
-        drop(row);
-        if !send_sized(sender, Ok(item), bytes).await {
-            return Ok(None);
-        }
-        sent += 1;
+    if let Some(namespace) = namespace {
+        sql.push("namespace = ").bind(namespace.to_owned()).push(" and key > ").bind(cursor.key.clone());
+    } else {
+        sql.push("(namespace, key) > (").bind(cursor.namespace.clone()).push("::text, ");
+        sql.bind(cursor.key.clone()).push("::text)");
     }
-}
 
-/// Returns SQL that begins a `repeatable read` transaction on `tables`, with `max_duration` as its
-/// statement and idle timeouts.
-///
-/// The tables are locked before the snapshot is taken. A table is rewritten when its collection
-/// changes to or from `ephemeral`, and would appear empty to an older snapshot.
-pub(crate) fn begin_snapshot_sql<'a>(
-    max_duration: Duration,
-    tables: impl IntoIterator<Item = &'a ShardTable>,
-) -> String {
-    let tables: Vec<String> = tables.into_iter().map(ShardTable::quoted).collect();
-
-    // `read write` makes the transaction fail on a standby, which may lack acknowledged writes. The
-    // idle timeout is raised because the server finishes sending long before a slow client finishes
-    // reading. Sorts are disabled because sorting a large table needs as much temporary disk space
-    // as the table.
-    format!(
-        "begin isolation level repeatable read read write; set local statement_timeout = {limit}; \
-         set local idle_in_transaction_session_timeout = {limit}; set local enable_sort = off; \
-         set local lock_timeout = 0; lock table {tables} in access share mode",
-        limit = max_duration.as_millis(),
-        tables = tables.join(", ")
-    )
-}
-
-/// Runs `work`, or returns `None` if the channel's receiver is dropped first.
-pub(super) async fn unless_closed<T, F: Future>(sender: &mpsc::Sender<T>, work: F) -> Option<F::Output> {
-    tokio::select! {
-        biased;
-        output = work => Some(output),
-        () = sender.closed() => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn wait_ends_when_the_receiver_is_dropped() {
-        let (sender, receiver) = mpsc::channel::<u8>(1);
-        assert_eq!(unless_closed(&sender, std::future::ready(1)).await, Some(1));
-        drop(receiver);
-        assert_eq!(unless_closed(&sender, std::future::pending::<u8>()).await, None);
-    }
+    sql.push(&format!(" {order} limit ")).bind(cursor.limit as i64);
+    sql.push(&format!(") as page) as page where total_bytes - bytes < {PAGE_BYTES} {order}"));
+    sql
 }

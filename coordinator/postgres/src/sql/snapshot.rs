@@ -4,22 +4,25 @@
 //! may rename a table's schema in the meantime, so tables are tracked by OID. Each read runs in a
 //! savepoint, whose rollback releases the read's index locks.
 
-use super::export::{CONTROL_TIMEOUT, begin_snapshot_sql, send_rows, unless_closed};
 use super::read::NOT_EXPIRED;
 use super::row;
 use crate::pool::connection::PooledConnection;
 use crate::pool::unless_superseded;
 use crate::pool::{ShardError, WorkerPool, WorkerSession};
 use crate::sql::ShardTable;
-use atoll_fairness::Permit;
+use atoll_fairness::{Permit, send_sized};
 use atoll_proto::api::entry::Entry;
 use atoll_proto::internal::agent::EMPTIED_COMMENT;
+use futures::TryStreamExt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_postgres::{Error, Row, RowStream, Statement};
 
+/// Timeout for the short steps of a backup, such as opening or committing its transaction.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for reading one table, and for the idle time between two tables.
 const TABLE_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
@@ -41,15 +44,15 @@ impl BackupSnapshot {
     /// # Errors
     ///
     /// Returns `Stale` if a table is missing or the server is not a primary. Also fails if no
-    /// export permit or connection is available in time.
+    /// backup permit or connection is available in time.
     pub async fn take(pool: Arc<WorkerPool>, tables: Vec<ShardTable>) -> Result<Self, ShardError> {
         let open_deadline = Instant::now() + CONTROL_TIMEOUT;
-        let permit = pool.export_permit(open_deadline).await?;
+        let permit = pool.backup_permit(open_deadline).await?;
         let mut connection = pool.connection(open_deadline).await?;
         let session = connection.start();
 
         let opened = timeout_at(open_deadline, async {
-            let begin = begin_snapshot_sql(TABLE_READ_TIMEOUT, &tables);
+            let begin = begin_snapshot_sql(&tables);
             session.batch_execute(&session.opening_sql(&begin)).await?;
 
             let names: Vec<String> = tables.iter().map(ShardTable::quoted).collect();
@@ -96,8 +99,8 @@ impl BackupSnapshot {
 
         let pool = &self.pool;
         let (table, _) = &self.tables[table_index];
-        let make_item = |row: &Row| row::entry(pool.worker(), table, row::ALL_FIELDS, row).map(&make_item).map(Some);
-        let Some(count) = send_rows(pool, rows, TABLE_READ_TIMEOUT, sender, make_item).await? else { return Ok(None) };
+        let make_item = |row: &Row| row::entry(pool.worker(), table, row::ALL_FIELDS, row).map(&make_item);
+        let Some(count) = send_rows(pool, rows, sender, make_item).await? else { return Ok(None) };
 
         self.execute("rollback to savepoint table_read; release savepoint table_read").await?;
         Ok(Some(count))
@@ -155,4 +158,75 @@ async fn prepare(session: &WorkerSession, table: &ShardTable, oid: u32) -> Resul
 
 fn deadline_error(pool: &WorkerPool) -> ShardError {
     ShardError::DeadlineExceeded { worker: pool.worker().to_owned() }
+}
+
+/// Sends each row as an item. Returns the number of items, or `None` if the receiver
+/// was dropped.
+async fn send_rows<T, E>(
+    pool: &WorkerPool,
+    rows: RowStream,
+    sender: &mpsc::Sender<Result<T, E>>,
+    decode: impl Fn(&Row) -> Result<T, ShardError>,
+) -> Result<Option<u64>, ShardError> {
+    let mut rows = pin!(rows);
+    let deadline = Instant::now() + TABLE_READ_TIMEOUT;
+    let mut sent = 0;
+
+    loop {
+        let next = timeout_at(deadline, rows.try_next());
+        let Some(next) = unless_closed(sender, next).await else { return Ok(None) };
+        let next = next.map_err(|_| deadline_error(pool))?;
+        let Some(row) = next.map_err(|error| pool.handle_error(error))? else { return Ok(Some(sent)) };
+        let item = decode(&row)?;
+
+        let bytes = row.raw_size_bytes();
+        drop(row);
+        if !send_sized(sender, Ok(item), bytes).await {
+            return Ok(None);
+        }
+        sent += 1;
+    }
+}
+
+/// Returns SQL that begins a `repeatable read` transaction on `tables`, with [`TABLE_READ_TIMEOUT`]
+/// as its statement and idle timeouts.
+///
+/// The tables are locked before the snapshot is taken. A table is rewritten when its collection
+/// changes to or from `ephemeral`, and would appear empty to an older snapshot.
+fn begin_snapshot_sql(tables: &[ShardTable]) -> String {
+    let tables: Vec<String> = tables.iter().map(ShardTable::quoted).collect();
+
+    // `read write` makes the transaction fail on a standby, which may lack acknowledged writes. The
+    // idle timeout is raised because the transaction is idle while other servers are being
+    // read. Sorts are disabled because sorting a large table needs as much temporary disk space
+    // as the table.
+    format!(
+        "begin isolation level repeatable read read write; set local statement_timeout = {limit}; \
+         set local idle_in_transaction_session_timeout = {limit}; set local enable_sort = off; \
+         set local lock_timeout = 0; lock table {tables} in access share mode",
+        limit = TABLE_READ_TIMEOUT.as_millis(),
+        tables = tables.join(", ")
+    )
+}
+
+/// Runs `work`, or returns `None` if the channel's receiver is dropped first.
+async fn unless_closed<T, F: Future>(sender: &mpsc::Sender<T>, work: F) -> Option<F::Output> {
+    tokio::select! {
+        biased;
+        output = work => Some(output),
+        () = sender.closed() => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn wait_ends_when_the_receiver_is_dropped() {
+        let (sender, receiver) = mpsc::channel::<u8>(1);
+        assert_eq!(unless_closed(&sender, std::future::ready(1)).await, Some(1));
+        drop(receiver);
+        assert_eq!(unless_closed(&sender, std::future::pending::<u8>()).await, None);
+    }
 }

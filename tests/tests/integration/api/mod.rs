@@ -13,4 +13,5 @@ mod overload_and_shutdown;
 mod primary_key_lookup;
 mod response_fields;
 mod service_endpoints;
+mod slow_readers;
 mod ttl_expiry;

@@ -1,8 +1,9 @@
-//! Verifies an export whose primary dies or hangs and is replaced by a standby. The export either
-//! returns every entry or ends with an error. It is never silently truncated.
+//! Verifies an export whose primary dies or hangs and is replaced by a standby. The export continues on
+//! the new primary, and returns every entry once.
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::cluster::layout::WorkerLayout;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::standbys::{PRIMARY_LOSS_LOGS, group, wait_until_healthy};
 use cluster_tests::data::wordnet;
@@ -19,7 +20,7 @@ use tokio::net::TcpStream;
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn export_during_failover_is_complete_or_fails() {
+async fn export_continues_after_a_failover() {
     // The single shard exceeds the connection buffers, so the export blocks on its slow reader.
     let options = ClusterOptions { shards: 1, ..ClusterOptions::new("export_during_failover").short_deadline() }
         .workers(3)
@@ -31,27 +32,29 @@ async fn export_during_failover_is_complete_or_fails() {
     let entries = wordnet::sample();
     assert_eq!(client.import("memory_entries", wordnet::ndjson(&entries)).await["written"], entries.len());
 
-    let (export, primary) = SlowExport::start(&cluster, &client, "memory_entries").await;
+    let export = SlowExport::start(&client, "memory_entries").await;
+    let primary = current_primary(&cluster, &client).await;
     cluster.kill_worker(&primary).await;
     wait_for_new_primary(&client, &primary.name).await;
-    match export.finish().await {
-        Ok(exported) => {
-            let ids: BTreeSet<String> =
-                exported.iter().map(|entry| format!("{} {}", entry["namespace"], entry["key"])).collect();
-            assert_eq!(
-                (exported.len(), ids.len()),
-                (entries.len(), entries.len()),
-                "a successful export must contain every entry exactly once"
-            );
-        }
-        Err(error) => println!("the export failed, which is allowed: {error}"),
-    }
-    assert_eq!(client.export("memory_entries", None).await.len(), entries.len());
+    assert_complete(export, entries.len()).await;
+
     cluster.start_member(&primary.name);
     wait_until_healthy(&client).await;
-    export_from_hung_primary_fails(&cluster, &client).await;
+    export_leaves_a_hung_primary(&cluster, &client, entries.len()).await;
     export_over_http_1_0_is_rejected(&cluster).await;
-    cluster.finish(&[&["export ended early"][..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
+    cluster.finish(&[&PRIMARY_LOSS_LOGS[..], &WORKER_LOSS_LOGS].concat()).await;
+}
+
+async fn current_primary(cluster: &Cluster, client: &TestClient) -> WorkerLayout {
+    let name = group(client, "g1").await["primary"].clone();
+    cluster.layout().workers.into_iter().find(|worker| name == worker.name).unwrap()
+}
+
+async fn assert_complete(export: SlowExport, entries: usize) {
+    let exported = tokio::time::timeout(FAILOVER_TIMEOUT, export.finish()).await.expect("the export ends").unwrap();
+    let ids: BTreeSet<String> =
+        exported.iter().map(|entry| format!("{} {}", entry["namespace"], entry["key"])).collect();
+    assert_eq!((exported.len(), ids.len()), (entries, entries), "the export must contain every entry exactly once");
 }
 
 async fn wait_for_new_primary(client: &TestClient, primary: &str) {
@@ -63,19 +66,19 @@ async fn wait_for_new_primary(client: &TestClient, primary: &str) {
     .await;
 }
 
-/// A stopped primary keeps its TCP connection open but sends nothing more. The export must fail
-/// after the failover instead of waiting indefinitely.
-async fn export_from_hung_primary_fails(cluster: &Cluster, client: &TestClient) {
-    let (export, primary) = SlowExport::start(cluster, client, "memory_entries").await;
+/// A stopped primary keeps its TCP connection open but sends nothing more. The export must not wait
+/// for it indefinitely.
+async fn export_leaves_a_hung_primary(cluster: &Cluster, client: &TestClient, entries: usize) {
+    let export = SlowExport::start(client, "memory_entries").await;
+    let primary = current_primary(cluster, client).await;
     let signal_primary = |kind| {
         signal(primary.agent_pid, kind);
         signal_tree(primary.postgres_pid, kind);
     };
     signal_primary(Signal::STOP);
     wait_for_new_primary(client, &primary.name).await;
-    let result = tokio::time::timeout(FAILOVER_TIMEOUT, export.finish()).await;
+    assert_complete(export, entries).await;
     signal_primary(Signal::CONT);
-    assert!(result.expect("the export ends within the timeout").is_err());
     wait_until_healthy(client).await;
 }
 

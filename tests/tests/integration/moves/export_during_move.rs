@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use cluster_tests::cluster::moves::{start, wait_for_cleanup, wait_for_phase, wait_until_finished};
+use cluster_tests::cluster::moves::{start, wait_for_cleanup, wait_until_finished};
 use cluster_tests::data::seeded::SeededRng;
 use cluster_tests::support::poll;
 use cluster_tests::workload::slow_export::SlowExport;
@@ -19,7 +19,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn export_returns_each_entry_once_while_shards_move() {
-    let options = ClusterOptions::new("export_during_move").workers(2).without_cache();
+    let options = ClusterOptions::new("export_during_move").workers(2).shards(2).without_cache();
     // On a busy machine, the moves take longer than the default idle timeout of an export.
     let cluster = Cluster::start(options.env("ATOLL__LIMITS__IDLE_MS", "600000")).await;
     let client = cluster.client();
@@ -31,17 +31,9 @@ async fn export_returns_each_entry_once_while_shards_move() {
     });
     assert_eq!(client.import("memory_entries", rows.collect::<String>()).await["written"], ROWS);
 
-    let (export, source) = SlowExport::start(&cluster, &client, "memory_entries").await;
-    let moves = move_all_shards(&cluster, &client, &source.group).await;
-    poll::until("a move to report that it waits for the export", POLL_TIMEOUT, async || {
-        let mut wait_reasons = Vec::new();
-        for id in &moves {
-            wait_reasons
-                .push(client.get(&format!("/v1/admin/moves/{id}")).await.expect(200).json()["waits"].to_string());
-        }
-        if wait_reasons.iter().any(|reason| reason.contains("exports")) { Ok(()) } else { Err(wait_reasons.join(", ")) }
-    })
-    .await;
+    let export = SlowExport::start(&client, "memory_entries").await;
+    move_all_shards(&client).await;
+    wait_for_cleanup(&cluster, &client).await;
 
     let entries = export.finish().await.unwrap();
     let mut keys: Vec<&str> = entries.iter().map(|entry| entry["key"].as_str().unwrap()).collect();
@@ -49,19 +41,13 @@ async fn export_returns_each_entry_once_while_shards_move() {
     keys.sort();
     written.sort();
     assert!(keys == written, "expected each of {ROWS} entries exactly once, got {} entries", keys.len());
-    for id in moves {
-        assert_eq!(wait_until_finished(&client, id).await["phase"], "done");
-    }
-    wait_for_cleanup(&cluster, &client).await;
-    export_fails_when_its_collection_is_recreated(&cluster, &client).await;
+    export_fails_when_its_collection_is_recreated(&client).await;
     cluster.finish(&["export ended early"]).await;
 }
 
-/// The export reads a shard that has moved away, so dropping the collection does not terminate its
-/// session. The export must not continue in a new collection of the same name.
-async fn export_fails_when_its_collection_is_recreated(cluster: &Cluster, client: &TestClient) {
-    let (export, source) = SlowExport::start(cluster, client, "memory_entries").await;
-    move_all_shards(cluster, client, &source.group).await;
+/// The export must not continue in a new collection of the same name.
+async fn export_fails_when_its_collection_is_recreated(client: &TestClient) {
+    let export = SlowExport::start(client, "memory_entries").await;
     let path = "/v1/collections/memory_entries";
     client.delete(path).await;
     poll::until("the collection to be recreated", POLL_TIMEOUT, async || {
@@ -73,17 +59,12 @@ async fn export_fails_when_its_collection_is_recreated(cluster: &Cluster, client
     assert!(error.contains("collection-not-found"), "{error}");
 }
 
-/// Moves all shards of `group` to the other group. Returns the move IDs once the target owns every
-/// shard.
-async fn move_all_shards(cluster: &Cluster, client: &TestClient, group: &str) -> Vec<u64> {
-    let workers = cluster.layout().workers;
-    let target = workers.iter().find(|worker| worker.group != group).unwrap();
+/// Moves every shard to the other group. A stalled export must not delay the moves' cleanup.
+async fn move_all_shards(client: &TestClient) {
     let shards = client.get("/v1/admin/shards").await.expect(200).json();
-    let mut moves = Vec::new();
-    for shard in shards["shards"].as_array().unwrap().iter().filter(|shard| shard["group"] == group) {
-        let id = start(client, shard["shard"].as_u64().unwrap(), &target.group).await;
-        wait_for_phase(client, id, &["cleaning", "done"]).await;
-        moves.push(id);
+    for shard in shards["shards"].as_array().unwrap() {
+        let target = if shard["group"] == "g1" { "g2" } else { "g1" };
+        let id = start(client, shard["shard"].as_u64().unwrap(), target).await;
+        assert_eq!(wait_until_finished(client, id).await["phase"], "done");
     }
-    moves
 }

@@ -118,7 +118,7 @@ async fn backup_stays_consistent_while_a_shard_moves() {
     poll::until("the move to wait only for the backup", MOVE_WAIT_TIMEOUT, async || {
         let move_info = client.get(&format!("/v1/admin/moves/{move_id}")).await.expect(200).json();
         let wait_reason = move_info["waits"].as_str().unwrap_or_default();
-        if move_info["phase"] == "cleaning" && wait_reason.contains("exports") {
+        if move_info["phase"] == "cleaning" && wait_reason.contains("backups") {
             Ok(())
         } else {
             Err(move_info.to_string())

@@ -148,13 +148,12 @@ async fn stalled_export_neither_blocks_a_backup_nor_outlives_its_key(
     let lines: String = (0..800).map(|number| entry_line("bob", number, &value)).collect();
     assert_eq!(operator.client.import("notes", lines).await["written"], 800);
     let bob = operator.client.with_key(&create(&operator.client, "read", &["bob"]).await);
-    // A pool of 3 connections allows 1 export.
     let export = SlowExport::open(&bob, "/v1/collections/notes/export?namespace=bob").await;
 
     let backup = cluster.scratch_dir().join("during-export.jsonl");
     operator.run(&["backup", "--output", path_arg(&backup)]).await.expect(0);
     operator.remove_key(&bob).await;
-    assert_eq!(ada.export("notes", Some("ada")).await.len(), 2, "the stalled export released its connection");
+    assert_eq!(ada.export("notes", Some("ada")).await.len(), 2, "the stalled export must not block another");
     let problem = export.finish().await.map(|lines| lines.len()).unwrap_err();
     assert!(problem.contains("unauthenticated"), "{problem}");
 }

@@ -204,13 +204,7 @@ async fn unread_responses_delay_only_their_key(tenant: &Tenant, other: &TestClie
 
 async fn stalled_export_buffers_few_entries(tenant: &Tenant) {
     let export = SlowExport::open(&tenant.client, "/v1/collections/c/export?namespace=a:many").await;
-    let dsn = &tenant.cluster.layout().workers[0].dsn;
-    poll::until("the export to stall", TIMEOUT, async || {
-        let query = "select pid::text from pg_stat_activity where query like '%order by namespace, key' \
-                     and state = 'active' and xact_start < now() - interval '1 second'";
-        if sql::rows(dsn, query).await.is_empty() { Err("no query is stalled".to_owned()) } else { Ok(()) }
-    })
-    .await;
+    SlowExport::wait_until_stalled(&tenant.cluster.layout().workers[0].dsn).await;
 
     tenant.post("entries/get", &ids("a:few", 16)).await.expect(200);
     assert_eq!(export.finish().await.unwrap().len(), 200);

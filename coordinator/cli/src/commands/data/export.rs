@@ -25,8 +25,8 @@ use std::path::{Path, PathBuf};
 
 const AFTER_HELP: &str = "\
 Writes JSON Lines or Parquet, including vectors, in the format that `atoll import` reads. In
-Parquet, the metadata is a column of JSON text. Each shard is read from its own snapshot. To save
-all collections with their settings, use `atoll backup`.
+Parquet, the metadata is a column of JSON text. An export is not a snapshot, so it may include
+concurrent writes. For a snapshot of all collections with their settings, use `atoll backup`.
 
 Examples:
   atoll export --namespace team-a:notes > notes.jsonl

@@ -17,7 +17,7 @@
 mod oracle;
 mod world;
 
-use super::WorkClass::{AgentCall, BackupReserve, Connection, Export, FallbackScan, LockWait, RowWait, Statement};
+use super::WorkClass::{AgentCall, Backup, Connection, FallbackScan, LockWait, RowWait, Statement};
 use super::{Account, Claimant, ClassLimits, WorkClass, WorkerSize};
 use atoll_proto::api::api_key::KeyId;
 use world::{Behavior, Outcomes, Rng, World};
@@ -29,11 +29,10 @@ const SEEDS_PER_FLOOD: u64 = 50;
 const MAX_SLOWDOWN: u64 = 3;
 
 /// The permits that each kind of request takes, in order.
-const REQUESTS: [&[WorkClass]; 9] = [
+const REQUESTS: [&[WorkClass]; 8] = [
     &[Statement, Connection],
-    &[Export, Connection],
+    &[Backup, Connection],
     &[FallbackScan, Statement, Connection],
-    &[BackupReserve, Connection],
     &[AgentCall],
     &[Connection],
     &[LockWait, Connection],

@@ -175,8 +175,9 @@ pub(crate) struct ExportQuery {
 
 /// Export entries as NDJSON.
 ///
-/// The output has the format that import accepts. Each shard is read from a single snapshot. A last
-/// line with `"problem"` means that the export is incomplete.
+/// The output has the format that import accepts. It is not a snapshot: an entry that exists
+/// throughout the export is sent once, as it was at some moment of the export. A last line
+/// with `"problem"` means that the export is incomplete.
 #[utoipa::path(get, path = "/v1/collections/{c}/export", tag = "entries",
     params(("c" = CollectionName, Path), ExportQuery),
     responses((status = 200, description = "Entries, one per line", body = NewEntry,
