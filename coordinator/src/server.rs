@@ -538,6 +538,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         pools: workers,
         metrics,
         limits: config.limits.clone(),
+        spool_dir: config.cluster.data_dir.clone(),
         requires_api_keys: config.requires_api_keys(),
         audit_all_requests: config.server.audit_all_requests,
         origin_policy: OriginPolicy::new(config.server.listen.ip(), &config.http_url(), &config.server.allowed_hosts),

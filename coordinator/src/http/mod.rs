@@ -19,6 +19,7 @@ mod problem;
 mod response_body;
 mod revocation;
 pub mod routes;
+mod spool;
 mod state;
 mod swagger_ui;
 

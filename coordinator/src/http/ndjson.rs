@@ -66,7 +66,11 @@ pub(super) fn ndjson_channel(idle_timeout: Duration, over_budget: OverBudget) ->
 impl NdjsonSender {
     /// Sends a line, waiting for buffer space if necessary.
     pub(super) async fn send(&self, value: &impl Serialize) -> Result<(), NdjsonSendError> {
-        let line = encode_line(value);
+        self.send_encoded(encode_line(value)).await
+    }
+
+    /// Like [`Self::send`], for one or more complete lines. They count as one line.
+    pub(super) async fn send_encoded(&self, line: Bytes) -> Result<(), NdjsonSendError> {
         let line_bytes = line.len();
         self.reserve_buffers(line_bytes).map_err(NdjsonSendError::Memory)?;
 
@@ -116,7 +120,7 @@ impl NdjsonSender {
     }
 }
 
-fn encode_line(value: &impl Serialize) -> Bytes {
+pub(super) fn encode_line(value: &impl Serialize) -> Bytes {
     let mut line = serde_json::to_vec(value).expect("API types have only string keys, so they serialize to JSON");
     line.push(b'\n');
     line.into()

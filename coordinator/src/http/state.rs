@@ -16,6 +16,7 @@ use crate::write::{Importer, Writer};
 use atoll_postgres::pool::WorkerPools;
 use atoll_raft::CatalogNode;
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// A handle to the shared state. It is a single `Arc`, because every layer clones it for each
@@ -43,6 +44,8 @@ pub struct AppComponents {
     pub embedders: Arc<Embedders>,
     pub metrics: Metrics,
     pub limits: RequestLimits,
+    /// The directory for a backup's temporary files.
+    pub spool_dir: PathBuf,
     /// Whether the API listens beyond loopback without `server.insecure`. If so, all `/v1/`
     /// requests are rejected until the first key exists.
     pub requires_api_keys: bool,

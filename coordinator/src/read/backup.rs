@@ -7,6 +7,8 @@
 //!
 //! A collection's tables come from one shard layout, and all are locked before any is read. A
 //! cutover before then fails the attempt, and a later one cannot drop the locked tables.
+//!
+//! The snapshots last until the stream's items are consumed, so the consumer must not wait for a client.
 
 use super::EntryReader;
 use super::export::ReadStream;
@@ -14,6 +16,7 @@ use crate::routing::error::RequestError;
 use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, ShardTarget};
 use crate::routing::worker_span;
 use crate::traces;
+use atoll_common::failpoint;
 use atoll_core::catalog::Catalog;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_fairness::STREAM_CHANNEL_ITEMS;
@@ -182,6 +185,7 @@ impl BackupSnapshots {
         let send_control =
             async |line| sender.send(Ok(BackupItem::Control(line))).await.map_err(|_| RequestError::DeadlineExceeded);
         send_control(BackupControlLine::Backup(header)).await?;
+        failpoint::pause_at(|| "backup-read".to_owned()).await;
 
         let mut entries = 0;
         for CollectionTables { collection, tables, .. } in self.collections {

@@ -25,6 +25,11 @@ pub enum RequestError {
     /// A backup would lack the entries of these schemas, and could expire the last backup that has them.
     #[error("tables in {} were recreated empty", .0.join(", "))]
     ShardsEmptied(Vec<String>),
+    /// A backup's spool is full, and waiting for its client would keep the snapshots open for too long.
+    #[error("the client reads the backup at less than {} MiB/s", min_bytes_per_second >> 20)]
+    BackupClientTooSlow { min_bytes_per_second: u64 },
+    #[error("failed to use the backup's temporary files")]
+    Spool(#[source] std::io::Error),
     /// Some of the collection's tables have not been created yet.
     #[error("collection {0} is being created")]
     CollectionNotReady(CollectionName),
@@ -191,6 +196,16 @@ impl RequestError {
                      clearing the finding `shard-emptied` (see `atoll doctor`)"
                 ),
             ),
+            RequestError::BackupClientTooSlow { .. } => Problem::new(
+                ProblemCode::DeadlineExceeded,
+                format!(
+                    "{self}, and the coordinator has no disk space to hold the rest; use a faster client, or \
+                     enlarge the disk of `cluster.data_dir`"
+                ),
+            ),
+            RequestError::Spool(_) => {
+                Problem::new(ProblemCode::Internal, format!("{self}; check the disk of `cluster.data_dir`"))
+            }
             RequestError::CollectionNotReady(name) => Problem::new(
                 ProblemCode::ShardUnavailable,
                 format!("collection {name} is still being created on some shards; retry shortly"),

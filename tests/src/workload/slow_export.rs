@@ -39,7 +39,8 @@ impl SlowExport {
         .await;
     }
 
-    /// Starts a backup. When this returns, the backup has taken its snapshot on every server.
+    /// Starts a backup. When this returns, the backup has taken its snapshot on every server. The
+    /// failpoint `backup-read` keeps those snapshots open.
     pub async fn start_backup(client: &TestClient) -> Self {
         Self::open(client, "/v1/admin/backup").await
     }

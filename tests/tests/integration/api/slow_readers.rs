@@ -36,6 +36,24 @@ async fn stalled_export_holds_no_snapshot_and_sends_each_entry_once() {
     cluster.finish(&[]).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_backup_releases_its_snapshot_and_stays_consistent() {
+    let cluster = start_filled("stalled_backup").await;
+    let client = cluster.client();
+    let dsn = cluster.layout().workers[0].owner_dsn();
+
+    let backup = SlowExport::start_backup(&client).await;
+    change_first_and_last_entry(&client).await;
+    assert_vacuum_is_not_delayed(&client, &dsn).await;
+
+    let lines = backup.finish().await.unwrap();
+    assert_eq!(lines.last().unwrap(), &json!({"end": {"entries": ENTRIES}}));
+    let unchanged = lines.iter().filter(|line| line["written"]["version"] == 1);
+    let keys: Vec<&str> = unchanged.map(|line| line["entry"]["key"].as_str().unwrap()).collect();
+    assert!(keys == (0..ENTRIES).map(key).collect::<Vec<_>>(), "got {} unchanged entries", keys.len());
+    cluster.finish(&[]).await;
+}
+
 async fn start_filled(name: &'static str) -> Cluster {
     // The idle timeout must not be what releases the snapshot.
     let options = ClusterOptions::new(name).shards(1).env("ATOLL__LIMITS__IDLE_MS", "600000");

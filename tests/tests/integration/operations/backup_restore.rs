@@ -7,6 +7,7 @@
 use cluster_tests::api::command_line::path_arg;
 use cluster_tests::api::entries::entry_path;
 use cluster_tests::cluster::moves::{shard_of, start, wait_for_cleanup, wait_until_finished};
+use cluster_tests::faults::injectors::Failpoint;
 use cluster_tests::support::poll;
 use cluster_tests::workload::slow_export::SlowExport;
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
@@ -17,11 +18,7 @@ use std::time::Duration;
 
 const NAMESPACES: usize = 10;
 const ENTRIES_PER_COLLECTION: usize = 20;
-/// With long values, this many entries exceed the connection buffers, so the backup blocks on a
-/// slow reader.
 const LONG_ENTRIES: usize = 2_000;
-/// Must stay below 1 minute, after which the coordinator aborts a backup whose client reads
-/// nothing.
 const MOVE_WAIT_TIMEOUT: Duration = Duration::from_secs(50);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -113,6 +110,7 @@ async fn backup_stays_consistent_while_a_shard_moves() {
     let (shard, from) = placements.into_iter().max().unwrap();
     let to = cluster.layout().workers.into_iter().find(|worker| worker.group != from).unwrap().group;
 
+    let failpoint = Failpoint::arm(&cluster, "backup-read");
     let backup = SlowExport::start_backup(&client).await;
     let move_id = start(&client, shard, &to).await;
     poll::until("the move to wait only for the backup", MOVE_WAIT_TIMEOUT, async || {
@@ -127,6 +125,7 @@ async fn backup_stays_consistent_while_a_shard_moves() {
     .await;
     assert_eq!(client.import("notes", import_lines("short")).await["written"], LONG_ENTRIES);
 
+    failpoint.release();
     let backup = backup.finish().await.unwrap();
     assert_eq!(backup.last().unwrap(), &json!({"end": {"entries": LONG_ENTRIES}}));
     let mut keys = BTreeSet::new();
@@ -154,8 +153,10 @@ async fn backup_fails_when_a_collection_is_dropped() {
         client.put(&format!("/v1/collections/{name}"), &json!({})).await.expect(201);
     }
     assert_eq!(client.import("notes", import_lines(&"long ".repeat(2_000))).await["written"], LONG_ENTRIES);
+    let failpoint = Failpoint::arm(&cluster, "backup-read");
     let backup = SlowExport::start_backup(&client).await;
     client.delete("/v1/collections/later").await.expect(200);
+    failpoint.release();
     let problem = backup.finish().await.map(|lines| lines.len()).unwrap_err();
     assert!(problem.contains("collection later was dropped during the backup"), "{problem}");
     cluster.finish(&["export ended early"]).await;

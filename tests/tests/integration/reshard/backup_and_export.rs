@@ -16,7 +16,7 @@ use std::time::Duration;
 const FAILPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A failpoint in each of the phases `copying`, `verifying`, `fencing` and `switching`.
 const FAILPOINTS: [&str; 4] = ["after-copy_rows", "before-checksum_source", "after-fence", "record-cleaning"];
-/// The collection that stalls a stream. It is read before the other collections of a backup.
+/// The collection that stalls an export.
 const BALLAST: &str = "ballast";
 /// With 10 kB each, these entries exceed the connection buffers.
 const BALLAST_ENTRIES: usize = 2_000;
@@ -51,7 +51,7 @@ async fn backups_and_exports_stay_consistent_while_shards_split() {
     }
     reshard::wait_until_done(&client, id).await;
 
-    backups.push(stream_across_cutovers(&client).await);
+    backups.push(stream_across_cutovers(&cluster, &client).await);
     reshard::wait_for_cleanup(&cluster, &client).await;
     let (atoll, file) = (CommandLine::new(client.base_url()), cluster.scratch_dir().join("backup.jsonl"));
     for Backup { name, lines, expected } in backups {
@@ -68,7 +68,7 @@ async fn backups_and_exports_stay_consistent_while_shards_split() {
 
 /// Stalls a backup and an export while one shard splits and a namespace leaves another. Checks the
 /// export, and returns the backup.
-async fn stream_across_cutovers(client: &TestClient) -> Backup {
+async fn stream_across_cutovers(cluster: &Cluster, client: &TestClient) -> Backup {
     client.put(&format!("/v1/collections/{BALLAST}"), &json!({})).await.expect(201);
     let (namespaces, value) = (data::namespaces(), "long ".repeat(2_000));
     let key = |number: usize| format!("k{number:04}");
@@ -84,6 +84,7 @@ async fn stream_across_cutovers(client: &TestClient) -> Backup {
     }
 
     let expected = stored_entries(client).await;
+    let failpoint = Failpoint::arm(cluster, "backup-read");
     let backup = SlowExport::start_backup(client).await;
     let export = SlowExport::open(client, &format!("/v1/collections/{BALLAST}/export")).await;
     // The export has begun with shard 0, whose rows the spread puts on shards that it has not read.
@@ -102,6 +103,7 @@ async fn stream_across_cutovers(client: &TestClient) -> Backup {
     exported.sort_by_cached_key(Value::to_string);
     let written: Vec<Value> = (0..BALLAST_ENTRIES).map(|number| json!(key(number))).collect();
     assert_same(&exported, &written, "the stalled export");
+    failpoint.release();
     let lines = backup.finish().await.unwrap();
     assert_eq!(lines.last().unwrap()["end"]["entries"], BALLAST_ENTRIES + expected.len());
     for id in jobs {

@@ -1,13 +1,17 @@
 //! Handlers for backup and restore, which stream NDJSON of any size.
 
-use super::import_export::{ExportedEntry, idle_timeout, start_import, stream_items, to_exported};
+use super::import_export::{
+    ExportedEntry, finish_stream, idle_timeout, send_while_authorized, start_import, to_exported, unless_disconnected,
+};
 use crate::http::extract::request_options::{caller, default_timeout};
 use crate::http::extract::uri::{PathParams, QueryParams};
-use crate::http::ndjson::ndjson_channel;
+use crate::http::ndjson::{NdjsonSender, encode_line, ndjson_channel};
 use crate::http::problem::ApiResult;
 use crate::http::response_body::OverBudget;
+use crate::http::spool::{CHUNK_BYTES, SpoolReader, SpoolWriter, spool};
 use crate::http::state::AppState;
-use crate::read::BackupItem;
+use crate::read::{BackupItem, ReadStream};
+use crate::routing::error::RequestError;
 use crate::write::ImportFormat;
 use atoll_proto::api::backup::{BackupControlLine, BackupEntry, EntrySystemFields};
 use atoll_proto::api::entry::{Entry, ImportProgress};
@@ -16,7 +20,9 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{Extensions, HeaderMap};
 use axum::response::Response;
+use futures::future::try_join;
 use serde::{Deserialize, Serialize};
+use std::mem;
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
@@ -48,11 +54,48 @@ pub(crate) async fn backup(
     // A stale catalog could silently omit a recently created collection.
     app.node.catch_up(Instant::now() + default_timeout(&app)).await?;
 
+    let (writer, reader) = spool(&app.spool_dir).await?;
     let stream = app.reader.backup(&caller.grant, query.credentials).await?;
     // A backup must complete however much memory the tenants hold.
     let (sender, response) = ndjson_channel(idle_timeout(&app), OverBudget::Overdraw);
-    tokio::spawn(stream_items(app, caller, stream, to_backup_line, sender, permit).instrument(Span::current()));
+    let task = async move {
+        let send = async { try_join(fill_spool(stream, writer), drain_spool(&app, reader, &sender)).await.map(drop) };
+        let result = send_while_authorized(&app, &caller, &sender, send).await;
+        finish_stream(sender, permit, result);
+    };
+
+    tokio::spawn(task.instrument(Span::current()));
     Ok(response)
+}
+
+/// Writes the backup's lines to the spool, in chunks of complete lines.
+async fn fill_spool(
+    ReadStream { mut items, producer }: ReadStream<BackupItem>,
+    mut spool: SpoolWriter,
+) -> Result<(), RequestError> {
+    let mut chunk = Vec::new();
+    while let Some(item) = items.recv().await {
+        let line = to_backup_line(item?);
+        chunk.extend_from_slice(&encode_line(&line));
+
+        // The header is sent at once, and the trailer ends the last chunk.
+        if chunk.len() >= CHUNK_BYTES || matches!(line, BackupLine::Control(_)) {
+            spool.write(mem::take(&mut chunk)).await?;
+        }
+    }
+
+    producer.await.map_err(RequestError::TaskPanicked)
+}
+
+/// Sends the spool's chunks until it ends or the client has disconnected.
+async fn drain_spool(app: &AppState, mut spool: SpoolReader, sender: &NdjsonSender) -> Result<(), RequestError> {
+    while let Some(chunk) = spool.read().await? {
+        if let Err(error) = sender.send_encoded(chunk.into()).await {
+            return unless_disconnected(app, error);
+        }
+    }
+
+    Ok(())
 }
 
 /// Restore entries from a backup.

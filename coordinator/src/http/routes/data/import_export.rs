@@ -200,30 +200,51 @@ pub(crate) async fn export(
     let export = app.reader.export(&collection, query.namespace.as_ref(), session(&extensions), &caller.grant)?;
 
     let (sender, response) = ndjson_channel(idle_timeout(&app), OverBudget::Reject);
-    let to_line = |entry| to_exported(entry, |vector| vector);
-    tokio::spawn(stream_items(app, caller, export, to_line, sender, permit).instrument(Span::current()));
+    let task = async move {
+        let result = send_while_authorized(&app, &caller, &sender, send_entries(&app, export, &sender)).await;
+        finish_stream(sender, permit, result);
+    };
+
+    tokio::spawn(task.instrument(Span::current()));
     Ok(response)
 }
 
-/// Sends each item as one line. If reading fails, the client stalls or its key becomes invalid, the
-/// stream ends with a `problem` line.
-pub(super) async fn stream_items<T, L: Serialize>(
-    app: AppState,
-    caller: ApiCaller,
-    stream: ReadStream<T>,
-    to_line: impl Fn(T) -> L,
-    sender: NdjsonSender,
-    permit: QuotaPermit,
-) {
-    let result = tokio::select! {
-        biased;
-        () = wait_until_revoked(&app, &caller) => Err(RequestError::ApiKeyInvalidated),
-        // A server may scan for a long time without returning rows, so watch for a disconnect too.
-        () = sender.closed() => return,
-        result = send_items(stream, to_line, &sender, idle_timeout(&app)) => result,
-    };
+/// Sends entries until the export is complete or the client has disconnected.
+async fn send_entries(
+    app: &AppState,
+    ReadStream { mut items, producer }: ReadStream<Entry>,
+    sender: &NdjsonSender,
+) -> Result<(), RequestError> {
+    while let Some(entry) = items.recv().await {
+        let line = to_exported(entry?, |vector| vector);
+        if let Err(error) = sender.send(&line).await {
+            return unless_disconnected(app, error);
+        }
+    }
 
+    producer.await.map_err(RequestError::TaskPanicked)
+}
+
+/// Runs `send` until it ends, the client disconnects, or the client's key becomes invalid.
+pub(super) async fn send_while_authorized(
+    app: &AppState,
+    caller: &ApiCaller,
+    sender: &NdjsonSender,
+    send: impl Future<Output = Result<(), RequestError>>,
+) -> Result<(), RequestError> {
+    tokio::select! {
+        biased;
+        () = wait_until_revoked(app, caller) => Err(RequestError::ApiKeyInvalidated),
+        // A server may scan for a long time without returning rows, so watch for a disconnect too.
+        () = sender.closed() => Ok(()),
+        result = send => result,
+    }
+}
+
+/// Ends a stream, after a failure with a `problem` line.
+pub(super) fn finish_stream(sender: NdjsonSender, permit: QuotaPermit, result: Result<(), RequestError>) {
     drop(permit);
+
     match result {
         Ok(()) => sender.finish(),
         Err(failure) => {
@@ -233,24 +254,13 @@ pub(super) async fn stream_items<T, L: Serialize>(
     }
 }
 
-/// Sends items until the stream is complete or the client has disconnected.
-async fn send_items<T, L: Serialize>(
-    ReadStream { mut items, producer }: ReadStream<T>,
-    to_line: impl Fn(T) -> L,
-    sender: &NdjsonSender,
-    max_idle: Duration,
-) -> Result<(), RequestError> {
-    while let Some(item) = items.recv().await {
-        let line = to_line(item?);
-        match sender.send(&line).await {
-            Ok(()) => {}
-            Err(NdjsonSendError::Disconnected) => return Ok(()),
-            Err(NdjsonSendError::Memory(error)) => return Err(error.into()),
-            Err(NdjsonSendError::IdleTimeout) => return Err(RequestError::ClientIdle { seconds: max_idle.as_secs() }),
-        }
+/// Returns the result of a stream that failed to send a line. A disconnect is not an error.
+pub(super) fn unless_disconnected(app: &AppState, error: NdjsonSendError) -> Result<(), RequestError> {
+    match error {
+        NdjsonSendError::Disconnected => Ok(()),
+        NdjsonSendError::Memory(error) => Err(error.into()),
+        NdjsonSendError::IdleTimeout => Err(RequestError::ClientIdle { seconds: idle_timeout(app).as_secs() }),
     }
-
-    producer.await.map_err(RequestError::TaskPanicked)
 }
 
 /// An entry in the format that import accepts. `V` is the vector's encoding.
