@@ -100,6 +100,7 @@ async fn attacks_are_denied(login: &Login, worker: &WorkerLayout) {
         "alter table notes enable row level security",
         "select lo_create(0)",
         "select pg_logical_emit_message(false, 'x', 'x')",
+        "select pg_export_snapshot()",
         "select pg_advisory_lock(1, 2)",
         "select pg_try_advisory_xact_lock_shared(1)",
     ] {

@@ -91,9 +91,9 @@ pub(in crate::schema::access) async fn drop_revoked(session: &PgSession, role: &
     lock_retry::run(session, &format!("drop the role {name}"), &statements, "", CancelPolicy::Never).await
 }
 
-/// Keeps logins from taking advisory locks and from writing WAL. Requires a superuser.
+/// Keeps logins from taking advisory locks, writing WAL and exporting snapshots. Requires a superuser.
 pub(in crate::schema::access) async fn restrict_functions(session: &PgSession) -> Result<(), PgError> {
-    let operation = "revoke the advisory lock functions from public";
+    let operation = "revoke restricted functions from public";
     for row in session.query(operation, include_str!("restrict_functions.sql"), &[&COORDINATOR_ROLE]).await? {
         let statements: String = row.get(0);
         session.run(operation, &statements).await?;
