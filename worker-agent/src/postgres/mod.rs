@@ -14,6 +14,7 @@ pub(crate) mod parameter;
 mod permanent;
 pub mod quoting;
 pub mod session;
+pub(crate) mod system_catalogs;
 pub mod wal_position;
 pub(crate) mod wal_segment;
 

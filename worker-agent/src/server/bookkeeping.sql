@@ -65,12 +65,31 @@ create table if not exists atoll.deleted_rows (
 create index if not exists deleted_rows_written on atoll.deleted_rows (table_oid, written);
 create index if not exists deleted_rows_deleted_at on atoll.deleted_rows (deleted_at);
 comment on table atoll.deleted_rows is 'keys of recently deleted entries, which agents remove from their indexes';
+-- Truncating the file would lock out writers, and cancel reads on standbys.
+create table if not exists atoll.changed_tables (
+    table_oid oid not null,
+    written xid8 not null default pg_current_xact_id()
+) with (vacuum_truncate = false);
+create index if not exists changed_tables_written on atoll.changed_tables (written);
+comment on table atoll.changed_tables is 'tables that recent transactions wrote, so that agents can skip the others';
 
 create or replace function atoll.set_written() returns trigger language plpgsql as $$
 begin
     new.written := pg_catalog.pg_current_xact_id();
     return new;
 end $$;
+
+-- Like set_written, but also records the table. The setting avoids a record for each row, and a rollback resets it.
+create or replace function atoll.record_write() returns trigger language plpgsql
+    security definer set search_path = pg_catalog, pg_temp as $$
+begin
+    if current_setting('atoll.recorded_table', true) is distinct from tg_relid::text then
+        insert into atoll.changed_tables (table_oid) values (set_config('atoll.recorded_table', tg_relid::text, true)::oid);
+    end if;
+    new.written := pg_current_xact_id();
+    return new;
+end $$;
+revoke all on function atoll.record_write() from public;
 
 create or replace function atoll.record_deletes() returns trigger language plpgsql
     security definer set search_path = pg_catalog, pg_temp as $$
@@ -80,6 +99,9 @@ begin
     -- TTL expiry sets this if nothing would read the tombstones.
     elsif current_setting('atoll.skip_tombstones', true) is distinct from 'true' then
         insert into atoll.deleted_rows (table_oid, namespace, key) select tg_relid, namespace, key from old_rows;
+    end if;
+    if found and current_setting('atoll.recorded_table', true) is distinct from tg_relid::text then
+        insert into atoll.changed_tables (table_oid) values (set_config('atoll.recorded_table', tg_relid::text, true)::oid);
     end if;
     return null;
 end $$;
@@ -92,6 +114,7 @@ begin
     insert into atoll.purged_tombstones as purged (table_oid, newest_deleter) values (tg_relid, pg_current_xact_id())
         on conflict (table_oid) do update
         set purged_by = excluded.purged_by, newest_deleter = greatest(purged.newest_deleter, excluded.newest_deleter);
+    insert into atoll.changed_tables (table_oid) values (tg_relid);
     return null;
 end $$;
 revoke all on function atoll.record_truncate() from public;

@@ -24,6 +24,8 @@ pub struct IndexRegistry {
     desired: Mutex<Option<Arc<DesiredState>>>,
     published: RwLock<PublishedIndexes>,
     refresh_requested: AtomicBool,
+    /// A poll has been requested for each table with a write that committed before this time.
+    changes_found_at: Mutex<Option<Instant>>,
     /// Makes the maintainer take a new position now.
     pub(crate) wake: Notify,
     pub(crate) lists: ListRegistry,
@@ -167,6 +169,17 @@ impl IndexRegistry {
         self.desired.lock().clone()
     }
 
+    pub(crate) fn set_changes_found_at(&self, time: Instant) {
+        *self.changes_found_at.lock() = Some(time);
+    }
+
+    /// Returns true if a table has no write from before `time` that still awaits a poll.
+    pub(crate) fn is_quiet_until(&self, table: &TableHandle, time: Instant) -> bool {
+        let is_checked = *self.changes_found_at.lock() >= Some(time);
+
+        is_checked && !table.is_poll_requested() && table.published.borrow().pending_since.is_none()
+    }
+
     pub(crate) fn take_refresh_request(&self) -> bool {
         self.refresh_requested.swap(false, Ordering::Relaxed)
     }
@@ -206,17 +219,18 @@ impl PublishedIndexes {
 }
 
 impl TableHandle {
-    /// Creates the handle of a table. `is_loading` is true if the table has a saved index.
+    /// Creates the handle of a table. `is_loading` is true if the table has a saved index. The first
+    /// poll counts as requested, because that index may lack any write.
     pub(crate) fn new(is_loading: bool) -> Self {
         Self {
             published: watch::Sender::new(PublishedTable { is_loading, ..PublishedTable::default() }),
             wake: Notify::new(),
-            poll_requested: AtomicBool::new(false),
+            poll_requested: AtomicBool::new(true),
             reported_error: Mutex::default(),
         }
     }
 
-    /// Makes the table's task poll at the next position, even if the table has been quiet.
+    /// Makes the table's task poll at the first position that it has not seen.
     pub(crate) fn request_poll(&self) {
         if !self.poll_requested.swap(true, Ordering::AcqRel) {
             self.wake.notify_one();

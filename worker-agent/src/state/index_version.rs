@@ -5,6 +5,7 @@ use atoll_proto::internal::index::{AnalyzerId, IndexPosition};
 use atoll_proto::{CollectionSettings, IndexKind, Metric};
 use atoll_text::Analyzer;
 use serde::{Deserialize, Serialize};
+use std::time::SystemTime;
 
 /// A part of a table's index that serves one kind of search. Both parts share the attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,10 +53,17 @@ pub(crate) struct Tracking {
     pub(crate) trigger_version: String,
     /// The rows that were written or deleted since the quantizer was last compared with a sample.
     pub(crate) changed_rows: u64,
-    /// True if a row can expire, which changes the table without a transaction.
-    pub(crate) has_expiring_rows: bool,
+    /// No indexed row expires before this time on the server's clock. `None` if no row can expire.
+    pub(crate) next_expiry: Option<SystemTime>,
     /// True if the index still finds every hit, but should be rebuilt.
     pub(crate) is_outdated: bool,
+}
+
+impl Tracking {
+    /// Returns true if a row may have expired by `time`, which changes the table without a transaction.
+    pub(crate) fn has_expiry_by(&self, time: SystemTime) -> bool {
+        self.next_expiry.is_some_and(|expiry| expiry <= time)
+    }
 }
 
 impl IndexPart {

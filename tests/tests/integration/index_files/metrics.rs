@@ -24,6 +24,17 @@ impl AgentMetrics {
         self.counter("atoll_agent_index_builds_total").await
     }
 
+    /// Waits until a collection's indexes have exactly `expected` rows. Unlike a search, this requests no poll.
+    pub(super) async fn wait_for_rows(&self, collection: &str, expected: u64) {
+        let name = format!("atoll_agent_index_rows{{collection=\"{collection}\"}}");
+
+        poll::until(&format!("{expected} indexed rows of {collection}"), TIMEOUT, async || {
+            let rows = self.counter(&name).await;
+            if rows == expected { Ok(()) } else { Err(format!("{rows} rows")) }
+        })
+        .await;
+    }
+
     /// Waits until the agent has finished more than `previous` builds.
     pub(super) async fn wait_for_build_after(&self, previous: u64) {
         poll::until("an index to be built", TIMEOUT, async || {

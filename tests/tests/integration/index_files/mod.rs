@@ -9,6 +9,7 @@ mod history;
 mod isolation;
 mod lists;
 mod metrics;
+mod quiet_tables;
 mod restarts;
 mod results;
 mod storage;

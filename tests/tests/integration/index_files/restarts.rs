@@ -311,7 +311,9 @@ async fn keyword_search_waits_for_a_poll_that_a_truncate_has_blocked() {
          truncate {table}; insert into {table} select * from rest"
     );
     writer.run(&truncate).await;
-    fixture.write_trickle().await;
+
+    // The agent polls only changed tables. This stands for a write that committed just before the lock.
+    fixture.sql(&format!("insert into atoll.changed_tables (table_oid) values ('{table}'::regclass)")).await;
 
     assert_search_waits_for_blocked_poll(&fixture, &writer).await;
     fixture.finish(&[]).await;

@@ -23,7 +23,7 @@ use std::time::SystemTime;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 /// Identifies the layout of all files, and the encoding of codes and attributes.
-const FORMAT_VERSION: u32 = 4;
+const FORMAT_VERSION: u32 = 5;
 const DATA_SUFFIX: &str = ".data";
 const LISTS_SUFFIX: &str = ".lists";
 const TEMPORARY_SUFFIX: &str = ".tmp";

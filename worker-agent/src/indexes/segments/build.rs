@@ -96,7 +96,7 @@ impl Build {
             filenode: file.filenode,
             trigger_version: table.info.trigger_version.clone().expect("only a tracked table is built"),
             changed_rows: 0,
-            has_expiring_rows: false,
+            next_expiry: None,
             is_outdated: false,
         };
         let partial = IndexVersion { index: TableIndex::new(quantizer), tracking };

@@ -7,7 +7,6 @@ use atoll_index::Store;
 use atoll_proto::internal::index::IndexPosition;
 use atoll_text::Analyzer;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -37,8 +36,6 @@ pub(super) struct Tick {
     pub(super) position: IndexPosition,
     /// The position covers all writes that committed before this time.
     pub(super) taken_at: Instant,
-    /// A table that was neither written nor searched lately is polled only this often.
-    pub(super) quiet_interval: Duration,
 }
 
 /// A table, and the index that it should have.

@@ -13,6 +13,7 @@ use super::{cache, lists};
 use crate::config::machine::disk_space;
 use crate::postgres::connect::ConnectOptions;
 use crate::postgres::error::PgError;
+use crate::postgres::system_catalogs::CatalogFingerprint;
 use crate::state::index_registry::{PublishedIndexes, TableHandle};
 use crate::state::index_version::IndexDefinition;
 use crate::state::worker::{ServerState, WorkerContext};
@@ -39,12 +40,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The shortest pause between two positions, however many are requested.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Each table lengthens the poll interval of quiet tables by this much, which limits their polls to
-/// a few percent of one CPU.
-const QUIET_INTERVAL_PER_TABLE: Duration = Duration::from_millis(5);
-/// The minimum interval between listings of the tables, unless a refresh is requested.
+/// The minimum interval between checks for created, altered and dropped tables, unless a refresh is
+/// requested.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two listings, the task waits at least this many times as long as a listing takes.
+/// Between two such checks, the task waits at least this many times as long as the last one took.
 const LIST_PAUSE_FACTOR: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The indexes leave this much free beyond half of the disk's reserve. That is more than the ballast
@@ -104,7 +103,7 @@ async fn run_epoch(
 
     let options = socket.cloned().unwrap_or_else(|| worker.connect_options());
     let feed = ChangeFeed::connect(&options).await?;
-    let first_tick = take_tick(&feed, &Cursor::default(), 0).await?;
+    let first_tick = take_tick(&feed, &Cursor::default()).await?;
     let readers = ReaderPool::new(options, feed.epoch());
     let context = Arc::new(EpochContext::new(Arc::clone(worker), Arc::clone(store), readers, first_tick));
 
@@ -164,11 +163,12 @@ struct RunningTable {
     handle: Arc<TableHandle>,
 }
 
-/// The last listing of tables.
+/// The last check of the list of tables.
 struct TableListing {
     /// The transactions that had finished. DDL needs a transaction, so the list is current while
     /// the cursor is unchanged.
     cursor: Cursor,
+    fingerprint: CatalogFingerprint,
     started: Instant,
     elapsed: Duration,
 }
@@ -194,8 +194,8 @@ impl Maintainer<'_> {
         }
     }
 
-    /// Publishes a new position, and lists the tables if that is due. Returns the pause before the next
-    /// cycle.
+    /// Publishes a new position, wakes the tasks of the changed tables, and updates the list of tables.
+    /// Returns the pause before the next cycle.
     async fn cycle(&mut self) -> Result<Duration, PgError> {
         while let Some(result) = self.tasks.try_join_next() {
             // A panic ends the agent, like that of any other task.
@@ -205,27 +205,50 @@ impl Maintainer<'_> {
         }
 
         let previous = self.context.position().cursor;
-        let tick = take_tick(self.feed, &previous, self.tables.len()).await?;
+        let tick = take_tick(self.feed, &previous).await?;
         let cursor = tick.position.cursor.clone();
-        self.context.ticks.send_replace(tick);
+        let taken_at = tick.taken_at;
+        let changed = if cursor == previous { Vec::new() } else { self.feed.changed_tables(&previous).await? };
 
-        if self.is_listing_due(&cursor) {
-            let started = Instant::now();
-            let listed = self.feed.tables().await?;
-            self.update_tables(listed);
-            self.listing = Some(TableListing { cursor: cursor.clone(), started, elapsed: started.elapsed() });
+        // The position comes first, so that a woken task polls at one that covers its table's changes.
+        self.context.ticks.send_replace(tick);
+        for running in changed.iter().filter_map(|oid| self.tables.get(oid)) {
+            running.handle.request_poll();
         }
+        self.context.worker.indexes.set_changes_found_at(taken_at);
+
+        self.refresh_tables(&cursor).await?;
 
         Ok(if cursor == previous { IDLE_POLL_INTERVAL } else { POLL_INTERVAL })
     }
 
-    fn is_listing_due(&self, cursor: &Cursor) -> bool {
-        let Some(last) = &self.listing else { return true };
-        let age = last.started.elapsed();
-        let may_have_changed = last.cursor != *cursor && age >= LIST_INTERVAL;
+    /// Lists the tables again if that was requested, or if the system catalogs have changed.
+    async fn refresh_tables(&mut self, cursor: &Cursor) -> Result<(), PgError> {
+        // The fingerprint with which the current list remains valid.
+        let mut known = None;
+        if let Some(last) = &self.listing {
+            let age = last.started.elapsed();
+            if age < last.elapsed * LIST_PAUSE_FACTOR {
+                return Ok(());
+            }
 
-        age >= last.elapsed * LIST_PAUSE_FACTOR
-            && (self.context.worker.indexes.take_refresh_request() || may_have_changed)
+            if !self.context.worker.indexes.take_refresh_request() {
+                if last.cursor == *cursor || age < LIST_INTERVAL {
+                    return Ok(());
+                }
+                known = Some(last.fingerprint);
+            }
+        }
+
+        let started = Instant::now();
+        let fingerprint = self.feed.tables_fingerprint().await?;
+        if known != Some(fingerprint) {
+            let listed = self.feed.tables().await?;
+            self.update_tables(listed);
+        }
+
+        self.listing = Some(TableListing { cursor: cursor.clone(), fingerprint, started, elapsed: started.elapsed() });
+        Ok(())
     }
 
     /// Starts and ends tasks for created and dropped tables, and passes on renames and changed settings.
@@ -305,11 +328,11 @@ impl RunningTable {
     }
 }
 
-async fn take_tick(feed: &ChangeFeed, previous: &Cursor, tables: usize) -> Result<Tick, PgError> {
+async fn take_tick(feed: &ChangeFeed, previous: &Cursor) -> Result<Tick, PgError> {
     let taken_at = Instant::now();
     let position = feed.position(previous).await?;
 
-    Ok(Tick { position, taken_at, quiet_interval: QUIET_INTERVAL_PER_TABLE * tables as u32 })
+    Ok(Tick { position, taken_at })
 }
 
 /// Coordinators stop writing at the disk's reserve, so the indexes can still catch up with them.

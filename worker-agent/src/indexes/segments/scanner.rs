@@ -107,6 +107,11 @@ impl Scanner {
         };
         let Some(handle) = handle else { return };
 
+        // The index of a quiet table is not polled, and does not lag.
+        if indexes.is_quiet_until(&handle, target) {
+            return;
+        }
+
         let mut published = handle.published.subscribe();
         while published.borrow_and_update().current_as_of.is_some_and(|current_as_of| current_as_of < target) {
             handle.request_poll();

@@ -2,19 +2,23 @@
 //!
 //! The task polls for changes itself. A build and a merge run concurrently with it, on snapshots, and
 //! hand their results back.
+//!
+//! The task sleeps until its table is written or searched, or a row expires. Only a poll advances the
+//! index's position, so a late wake-up lengthens the tail but never hides a row from a search.
 
 use super::build::{self, Build};
 use super::context::{EpochContext, IndexedTable, Tick};
 use super::manifest::SavedTable;
 use super::update::{self, UpdateError};
 use crate::state::index_registry::{PublishedTable, TableHandle};
-use crate::state::index_version::IndexVersion;
+use crate::state::index_version::{IndexVersion, Tracking};
 use crate::state::issues::IssueSource;
 use atoll_common::backoff::Backoff;
 use atoll_common::{FailureStreak, failpoint, log_failure};
 use atoll_index::{Activity, MergedSegment, StorageError, TableIndex};
 use atoll_proto::error_chain;
 use atoll_proto::internal::server_issue::IssueKind;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
@@ -28,6 +32,10 @@ const LONG_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(20);
 /// A table without changes for this long has its segments merged further.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
+/// The delay between polls while a transaction that is older than the table's last change is running.
+const OPEN_TRANSACTION_POLL_DELAY: Duration = Duration::from_secs(60);
+/// The range of the random delay between the polls of a quiet table. They bound the age of its cursor.
+const QUIET_POLL_DELAYS: Range<Duration> = Duration::from_secs(30 * 60)..Duration::from_secs(60 * 60);
 
 /// The state of one table's task.
 pub(super) struct TableTask {
@@ -47,7 +55,9 @@ pub(super) struct TableTask {
     backoff: Backoff,
     started_at: Instant,
     changed_at: Instant,
-    /// The time of the next poll, unless a search or a bulk write requests one.
+    /// The cursor's `xmax` after the last poll that found a change. `None` before the index's first poll.
+    changed_xmax: Option<u64>,
+    /// The time of the next poll, unless one is requested.
     quiet_until: Instant,
     /// The earliest times after a failure.
     next_poll: Instant,
@@ -78,6 +88,7 @@ impl TableTask {
             backoff: Backoff::new(LONG_RETRY_DELAY, MAX_RETRY_DELAY),
             started_at: now,
             changed_at: now,
+            changed_xmax: None,
             quiet_until: now,
             next_poll: now,
             next_build: now,
@@ -101,6 +112,7 @@ impl TableTask {
                 self.serving_failed(error);
             }
 
+            let merge_at = self.next_merge_check();
             self.start_build_step();
             self.start_merge();
             self.publish();
@@ -116,7 +128,8 @@ impl TableTask {
                 }
                 result = finished(&mut self.build_step) => self.finish_build_step(result),
                 result = finished(&mut self.merge) => self.finish_merge(result).await,
-                tick = next_tick(&mut self.ticks, poll_at) => self.poll(tick).await,
+                () = next_tick(&mut self.ticks, poll_at) => self.poll().await,
+                () = sleep_until(merge_at) => {}
                 () = self.handle.wake.notified() => {}
             }
         }
@@ -144,6 +157,11 @@ impl TableTask {
     /// Takes the table's latest name and settings, and discards what no longer fits them.
     fn adapt_to_table(&mut self) {
         let table = self.tables.borrow_and_update().clone();
+        if table.info != self.table.info {
+            // The latest position may precede the change.
+            self.ticks.mark_unchanged();
+            self.handle.request_poll();
+        }
         if table.definition != self.table.definition || table.info.trigger_version != self.table.info.trigger_version {
             self.cancel_build();
         }
@@ -163,35 +181,57 @@ impl TableTask {
         }
     }
 
-    async fn poll(&mut self, tick: Tick) {
+    async fn poll(&mut self) {
         failpoint::pause_at(|| "index-poll".to_owned()).await;
+
+        // In this order, the position covers the changes of every request that is cleared.
         self.handle.clear_poll_request();
-        self.quiet_until = Instant::now() + tick.quiet_interval;
+        let tick = self.ticks.borrow_and_update().clone();
+        self.quiet_until = tick.taken_at + rand::random_range(QUIET_POLL_DELAYS);
 
         let Some(serving) = self.state.version.clone().filter(|_| !self.table.info.is_retired()) else {
             self.state.current_as_of = None;
             return;
         };
-        if serving.tracking.position.cursor == tick.position.cursor && !serving.tracking.has_expiring_rows {
-            self.state.current_as_of = Some(tick.taken_at);
-            return;
+        if serving.tracking.position.cursor == tick.position.cursor
+            && !serving.tracking.has_expiry_by(tick.position.time)
+        {
+            return self.record_poll(&serving.tracking, &tick);
         }
 
         self.state.pending_since.get_or_insert(tick.taken_at);
         self.publish();
 
-        match update::poll(&self.context, &self.table, IndexVersion::clone(&serving), tick.position).await {
+        match update::poll(&self.context, &self.table, IndexVersion::clone(&serving), tick.position.clone()).await {
             Ok(applied) => {
-                self.state.version = Some(Arc::new(applied.version));
-                self.state.current_as_of = Some(tick.taken_at);
-                self.state.pending_since = None;
                 if applied.bytes > 0 {
                     self.backoff.reset();
                     self.changed_at = Instant::now();
-                    self.quiet_until = self.changed_at;
+                    self.changed_xmax = None;
                 }
+
+                self.record_poll(&applied.version.tracking, &tick);
+                self.state.version = Some(Arc::new(applied.version));
             }
             Err(error) => self.poll_failed(error),
+        }
+    }
+
+    /// Records that the index is current at `tick`, and schedules the polls that no write announces.
+    fn record_poll(&mut self, tracking: &Tracking, Tick { position, taken_at }: &Tick) {
+        self.state.current_as_of = Some(*taken_at);
+        self.state.pending_since = None;
+
+        if let Some(expiry) = tracking.next_expiry {
+            let delay = expiry.duration_since(position.time).unwrap_or_default();
+            self.quiet_until = self.quiet_until.min(*taken_at + delay.min(QUIET_POLL_DELAYS.end));
+        }
+
+        // The cursor must cover the older transactions before the last change's tombstones are purged.
+        // `atoll.has_unrecorded_deletes` would otherwise make the index compare all IDs with the table.
+        let changed_xmax = *self.changed_xmax.get_or_insert(position.cursor.xmax);
+        if position.cursor.in_progress.iter().any(|id| *id < changed_xmax) {
+            self.quiet_until = self.quiet_until.min(*taken_at + OPEN_TRANSACTION_POLL_DELAY);
         }
     }
 
@@ -203,6 +243,7 @@ impl TableTask {
             self.state.current_as_of = None;
         }
         self.next_poll = Instant::now() + self.retry_delay(&error);
+        self.handle.request_poll();
 
         match error {
             UpdateError::Storage(error) => self.serving_failed(error),
@@ -283,6 +324,14 @@ impl TableTask {
         }
     }
 
+    /// Returns the next time at which a merge can become due although the table does not change.
+    fn next_merge_check(&self) -> Instant {
+        let now = Instant::now();
+        let times = [self.changed_at + QUIET_PERIOD, self.next_merge];
+
+        times.into_iter().filter(|time| *time > now).min().unwrap_or(now + QUIET_POLL_DELAYS.end)
+    }
+
     fn start_merge(&mut self) {
         let Some(serving) = self.state.version.as_ref().filter(|_| self.merge.is_none()) else { return };
         if Instant::now() < self.next_merge {
@@ -347,6 +396,7 @@ impl TableTask {
         self.state.version = None;
         self.state.current_as_of = None;
         self.state.pending_since = None;
+        self.changed_xmax = None;
         self.merge = None;
     }
 
@@ -380,12 +430,11 @@ async fn finished<T>(job: &mut Option<AbortOnDropHandle<T>>) -> T {
     }
 }
 
-/// Returns the first position, from the time `earliest` on, that the task has not seen. Cancel safe.
-async fn next_tick(ticks: &mut watch::Receiver<Tick>, earliest: Instant) -> Tick {
+/// Waits until the time `earliest`, and then for a position that the task has not seen. Cancel safe.
+async fn next_tick(ticks: &mut watch::Receiver<Tick>, earliest: Instant) {
     if Instant::now() < earliest {
         sleep_until(earliest).await;
     }
 
     ticks.changed().await.expect("the task's context owns the sender");
-    ticks.borrow_and_update().clone()
 }

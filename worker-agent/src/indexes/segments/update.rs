@@ -103,7 +103,12 @@ pub(super) async fn catch_up(
         applied.version = delete_absent_rows(reader, table, applied.version).await?;
     }
 
-    applied.version.tracking.position = position;
+    let tracking = &mut applied.version.tracking;
+    if tracking.has_expiry_by(position.time) {
+        tracking.next_expiry = reader.next_expiry(&table.info, position.time).await?;
+    }
+
+    tracking.position = position;
     Ok(applied)
 }
 
@@ -195,8 +200,8 @@ fn apply_batch(
     for change in batch.changes(analyzer) {
         tracking.changed_rows += 1;
         match change {
-            Change::Upsert { namespace, key, vector, document, attributes, can_expire } => {
-                tracking.has_expiring_rows |= can_expire;
+            Change::Upsert { namespace, key, vector, document, attributes, expires_at } => {
+                tracking.next_expiry = tracking.next_expiry.into_iter().chain(expires_at).min();
                 index.upsert(NewRow { namespace, key, vector: vector.as_deref(), document, attributes })?;
             }
             Change::Delete { namespace, key } => index.delete(namespace, key)?,

@@ -185,7 +185,7 @@ alter table "s0003_g2"."memories" alter column embedding set storage plain;
 alter table "s0003_g2"."memories" set (toast_tuple_target = 3568);
 create or replace trigger atoll_no_truncate before truncate on "s0003_g2"."memories" for each statement execute function atoll.reject_truncate();
 alter table "s0003_g2"."memories" enable trigger atoll_no_truncate;
-create or replace trigger atoll_written before insert or update on "s0003_g2"."memories" for each row when (new.written is distinct from pg_current_xact_id()) execute function atoll.set_written();
+create or replace trigger atoll_written before insert or update on "s0003_g2"."memories" for each row when (new.written is distinct from pg_current_xact_id() or current_setting('atoll.recorded_table', true) is distinct from '"s0003_g2"."memories"'::regclass::oid::text) execute function atoll.record_write();
 alter table "s0003_g2"."memories" enable always trigger atoll_written;
 create or replace trigger atoll_deleted after delete on "s0003_g2"."memories" referencing old table as old_rows for each statement execute function atoll.record_deletes();
 alter table "s0003_g2"."memories" enable trigger atoll_deleted;

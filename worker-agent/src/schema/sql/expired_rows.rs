@@ -1,4 +1,5 @@
-//! Deletes expired entries, idempotency records older than 24 hours, and old tombstones.
+//! Deletes expired entries, idempotency records older than 24 hours, and old tombstones, and compacts
+//! `atoll.changed_tables`.
 //!
 //! A *tombstone* is a row in `atoll.deleted_rows` from which agents learn to remove a deleted entry
 //! from their indexes, and from the copies of a move. Expiry writes no
@@ -19,6 +20,8 @@ use std::time::SystemTime;
 pub const BATCH_ROWS: u64 = 1_000;
 /// Limits the batches per table and round, so that one table cannot starve the others.
 const BATCHES_PER_ROUND: u64 = 100;
+/// Rows per compaction of `atoll.changed_tables`. No other transaction locks them, so a batch can be large.
+const COMPACTION_ROWS: i64 = 100_000;
 
 /// Begins a batch. The settings force an ordered index scan, whatever the table statistics are.
 const BEGIN_BATCH: &str = "begin isolation level read committed; \
@@ -82,7 +85,24 @@ pub async fn delete_expired(
     }
 
     let tombstones = ExpiryRule::for_tombstones().delete_in_batches(session, cursors).await?;
+    compact_changed_tables(session).await?;
+
     Ok(deleted + tombstones)
+}
+
+async fn compact_changed_tables(session: &PgSession) -> Result<(), PgError> {
+    let statement = include_str!("compact_changed_tables.sql");
+
+    for _ in 0..BATCHES_PER_ROUND {
+        let row = session.query_one("compact the list of changed tables", statement, &[&COMPACTION_ROWS]).await?;
+
+        // A full batch also has rows that remain.
+        if row.get::<_, i64>(0) < COMPACTION_ROWS / 2 {
+            break;
+        }
+    }
+
+    Ok(())
 }
 
 impl ExpiryRule {

@@ -5,6 +5,7 @@
 
 use atoll_proto::internal::agent::{DesiredCollection, IDEMPOTENCY_TABLE, TIME_INDEX_PREDICATE};
 use atoll_proto::{CollectionId, Durability, VectorType};
+use postgres_protocol::escape::escape_literal;
 
 /// Precedes the collection's ID in a table's comment.
 pub const COMMENT_PREFIX: &str = "atoll collection ";
@@ -34,7 +35,7 @@ pub struct TriggerSpec {
     pub name: &'static str,
     /// The part of `CREATE TRIGGER` before the table name.
     pub events: &'static str,
-    /// The part of `CREATE TRIGGER` after the table name.
+    /// The part of `CREATE TRIGGER` after the table name. `{table}` stands for that name as a literal.
     pub action: &'static str,
     /// The sessions in which the trigger fires: `always`, `replica`, or empty for ordinary sessions.
     pub mode: &'static str,
@@ -63,7 +64,13 @@ const REJECT_TRUNCATE: TriggerSpec = TriggerSpec {
 /// in mode `always` or `replica`.
 const COLLECTION_TRIGGERS: [TriggerSpec; 9] = [
     REJECT_TRUNCATE,
-    SET_WRITTEN,
+    // This variant also runs for a transaction's first row, to add the table to `atoll.changed_tables`.
+    TriggerSpec {
+        action: "for each row when (new.written is distinct from pg_current_xact_id() \
+                 or current_setting('atoll.recorded_table', true) is distinct from {table}::regclass::oid::text) \
+                 execute function atoll.record_write()",
+        ..SET_WRITTEN
+    },
     TriggerSpec {
         name: "atoll_deleted",
         events: "after delete",
@@ -214,6 +221,7 @@ impl TriggerSpec {
     /// Returns the statements that create or restore the trigger on a quoted table.
     pub fn sql(&self, table: &str) -> String {
         let Self { name, events, action, mode } = self;
+        let action = action.replace("{table}", &escape_literal(table));
         let enable = ["enable", mode].join(" ");
         format!(
             "create or replace trigger {name} {events} on {table} {action};\nalter table {table} {} trigger {name};\n",

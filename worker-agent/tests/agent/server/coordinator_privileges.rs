@@ -77,6 +77,7 @@ async fn coordinator_role_can_only_read_and_write_rows() {
         "insert into atoll.deleted_rows (table_oid, namespace, key) values (1, 'n', 'k')",
         "delete from atoll.deleted_rows",
         "delete from atoll.namespaces",
+        "delete from atoll.changed_tables",
         "update atoll.index_markers set sequence = 0",
         "delete from atoll.known_standbys",
         "delete from atoll.purged_tombstones",

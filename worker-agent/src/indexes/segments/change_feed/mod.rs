@@ -21,10 +21,11 @@ use crate::postgres::connect::ConnectOptions;
 use crate::postgres::error::PgError;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
+use crate::postgres::system_catalogs::{self, CatalogFingerprint};
 use crate::postgres::types::{PgLsn, ToSql};
 use crate::schema::sql::table_spec::parse_collection_id;
 use atoll_proto::CollectionId;
-use atoll_proto::internal::index::{Cursor, Epoch, IndexPosition};
+use atoll_proto::internal::index::{Cursor, Epoch, IndexPosition, tail_sql};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -42,6 +43,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const OPTIONS: &str = "-c statement_timeout=0 -c lock_timeout=100 -c idle_session_timeout=0 \
     -c client_connection_check_interval=1000 -c synchronous_commit=local -c jit=off \
     -c max_parallel_workers_per_gather=0 -c plan_cache_mode=force_generic_plan -c enable_seqscan=off -c enable_sort=off";
+/// The fields of a cursor that a statement receives as its first 2 parameters, in `bigint` values.
+const XMAX_SQL: &str = "$1::int8::text::xid8";
+const IN_PROGRESS_SQL: &str = "$2::int8[]::text[]::xid8[]";
 
 /// The connection that defines an epoch. It never outlives a server restart, so its transaction IDs
 /// are comparable.
@@ -66,6 +70,8 @@ pub(super) struct TableInfo {
     pub(super) collection: CollectionId,
     /// False if a crash empties the table.
     pub(super) is_logged: bool,
+    /// Changes when the table is rewritten, which fires no trigger.
+    pub(super) filenode: u32,
     /// Changes if writes may have bypassed the trigger. `None` while changes cannot be read: the
     /// trigger or its index is missing, or the table is unlogged and the server is a standby.
     pub(super) trigger_version: Option<String>,
@@ -115,6 +121,21 @@ impl ChangeFeed {
         Ok(IndexPosition { cursor, time: row.get(2) })
     }
 
+    /// Returns the OIDs of the tables with writes that `cursor` does not cover.
+    pub(super) async fn changed_tables(&self, cursor: &Cursor) -> Result<Vec<u32>, PgError> {
+        let uncovered = tail_sql::uncovered(XMAX_SQL, IN_PROGRESS_SQL);
+        let statement = format!("select distinct table_oid from atoll.changed_tables where {uncovered}");
+        let (xmax, in_progress) = to_sql_parameters(cursor);
+
+        let rows = self.session.query_prepared("find the changed tables", &statement, &[&xmax, &in_progress]).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
+    }
+
+    /// Returns a value that changes whenever the result of [`Self::tables`] does.
+    pub(super) async fn tables_fingerprint(&self) -> Result<CatalogFingerprint, PgError> {
+        system_catalogs::fingerprint(&self.session, system_catalogs::TABLES).await
+    }
+
     /// Lists the tables of all collections, including a move's copy on its target and the retired
     /// (renamed) tables on its source.
     pub(super) async fn tables(&self) -> Result<Vec<TableInfo>, PgError> {
@@ -127,6 +148,7 @@ impl ChangeFeed {
                 name: row.get("name"),
                 collection: parse_collection_id(row.get("comment"))?,
                 is_logged: row.get("is_logged"),
+                filenode: row.get("filenode"),
                 trigger_version: row.get("trigger_version"),
             })
         });

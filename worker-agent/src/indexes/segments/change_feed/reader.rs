@@ -1,7 +1,7 @@
 //! A connection that reads the rows of tables.
 
 use super::rows::{self, Embedding, RowStream};
-use super::{TableInfo, open_session, to_sql_parameters};
+use super::{IN_PROGRESS_SQL, TableInfo, XMAX_SQL, open_session, to_sql_parameters};
 use crate::postgres::Statement;
 use crate::postgres::connect::ConnectOptions;
 use crate::postgres::error::PgError;
@@ -12,15 +12,13 @@ use atoll_proto::internal::index::{Epoch, tail_sql};
 use lru::LruCache;
 use std::num::NonZeroUsize;
 use std::ops::Range;
+use std::time::SystemTime;
 
 /// Limits the statement cache, because the server keeps a plan for each prepared statement.
 const MAX_PREPARED_STATEMENTS: NonZeroUsize = NonZeroUsize::new(256).expect("256 is not zero");
 /// The approximate number of table pages from which a quantizer's training sample is taken.
 const SAMPLE_PAGES: f32 = 200.0;
 const SAMPLE_ROWS: usize = 256;
-/// The cursor's fields, which `changes.sql` receives as `bigint` values.
-const XMAX_SQL: &str = "$1::int8::text::xid8";
-const IN_PROGRESS_SQL: &str = "$2::int8[]::text[]::xid8[]";
 
 /// A connection to the run of the server that an epoch belongs to.
 #[derive(Debug)]
@@ -114,6 +112,17 @@ impl TableReader {
         let (xmax, in_progress) = to_sql_parameters(&index.position.cursor);
 
         self.stream(table, text, &[&xmax, &in_progress, &index.position.time, &table.oid, &index.filenode]).await
+    }
+
+    /// Returns the first time later than `after` at which a row expires.
+    pub(crate) async fn next_expiry(
+        &self,
+        table: &TableInfo,
+        after: SystemTime,
+    ) -> Result<Option<SystemTime>, PgError> {
+        let statement = format!("select min(expires_at) from {} where expires_at > $1", table.quoted());
+
+        Ok(self.session.query_one("find a table's next expiry", &statement, &[&after]).await?.try_get(0).ok())
     }
 
     /// Reads the namespace and the key of every row.

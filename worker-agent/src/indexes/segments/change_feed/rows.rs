@@ -12,6 +12,7 @@ use futures::TryStreamExt;
 use half::f16;
 use std::error::Error;
 use std::pin::Pin;
+use std::time::SystemTime;
 use tokio::time::timeout;
 
 /// A batch ends with the row that reaches this size.
@@ -32,7 +33,7 @@ mod column {
     pub(super) const TAGS: usize = 6;
     pub(super) const CREATED_AT: usize = 7;
     pub(super) const UPDATED_AT: usize = 8;
-    pub(super) const CAN_EXPIRE: usize = 9;
+    pub(super) const EXPIRES_AT: usize = 9;
 }
 
 /// The rows of a running statement. Holds `None` after the last row.
@@ -56,7 +57,7 @@ pub(crate) enum Change<'a> {
         vector: Option<Vec<f32>>,
         document: Document,
         attributes: Attributes,
-        can_expire: bool,
+        expires_at: Option<SystemTime>,
     },
     /// The key was deleted or has expired.
     Delete { namespace: &'a str, key: &'a str },
@@ -80,7 +81,7 @@ pub(super) fn columns(index: IndexDefinition) -> String {
 
     format!(
         "namespace, key, expires_at is null or expires_at > now(), {embedding}, {value}, \
-         {INDEXED_METADATA_SQL}, tags, created_at, updated_at, expires_at is not null"
+         {INDEXED_METADATA_SQL}, tags, created_at, updated_at, expires_at"
     )
 }
 
@@ -153,7 +154,7 @@ fn decode<'a>(row: &'a Row, analyzer: Option<&Analyzer>) -> Option<Change<'a>> {
         vector: row.try_get(column::EMBEDDING).ok().map(|Embedding(vector)| vector),
         document: analyzer.map(|analyzer| analyzer.analyze_entry(value, metadata)).unwrap_or_default(),
         attributes,
-        can_expire: row.try_get(column::CAN_EXPIRE).unwrap_or(false),
+        expires_at: row.try_get(column::EXPIRES_AT).ok(),
     })
 }
 

@@ -1,6 +1,6 @@
 -- Lists the tables of collections. The query reads only catalogs, so a locked table does not block it.
 select c.oid, n.nspname::text as schema, c.relname::text as name, d.description as comment,
-       c.relpersistence = 'p' as is_logged,
+       c.relpersistence = 'p' as is_logged, c.relfilenode as filenode,
        -- Disabling and enabling the trigger changes its xmin.
        (select t.xmin::text
           from pg_trigger t

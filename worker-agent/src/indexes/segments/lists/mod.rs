@@ -21,7 +21,7 @@ use atoll_proto::internal::server_issue::IssueKind;
 use atoll_proto::{CollectionId, error_chain};
 use policy::{ListAction, ListInput};
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -94,14 +94,17 @@ impl ListMaintainer<'_> {
             sleep(ROUND_INTERVAL).await;
             let Some(desired) = self.worker.indexes.desired() else { continue };
 
+            let indexed = desired.collections.iter().filter(|collection| has_vector_index(collection));
+            let indexed: BTreeMap<_, _> = indexed.map(|collection| (collection.id, collection)).collect();
+
             for collection in self.worker.indexes.lists.collections() {
-                if !is_indexed(self.worker, collection) {
+                if !indexed.contains_key(&collection) {
                     self.drop_lists(collection).await;
                 }
             }
-            self.collections.retain(|collection, _| is_indexed(self.worker, *collection));
+            self.collections.retain(|collection, _| indexed.contains_key(collection));
 
-            for collection in desired.collections.iter().filter(|collection| has_vector_index(collection)) {
+            for collection in indexed.into_values() {
                 self.maintain_collection(collection).await;
             }
         }
