@@ -53,7 +53,7 @@ pub async fn run_expiry_loop(worker: Arc<WorkerContext>, applier: Arc<SchemaAppl
         }
 
         if reset_at.elapsed() >= CURSOR_RESET_INTERVAL {
-            cursors = ExpiryCursors::default();
+            cursors.rewind();
             reset_at = Instant::now();
         }
 

@@ -1,9 +1,10 @@
 //! Counts each table's rows and bytes, and finds its large namespaces.
 //!
-//! An exact count scans an index, so a table is recounted only after it changes. A table that is
-//! very large, or whose count timed out, is estimated from `pg_stats` instead. ANALYZE's sample can
-//! miss a large namespace or inflate a small one, so namespaces that were large before, and those
-//! with few sampled rows, are counted individually.
+//! A table is measured and recounted only after it changes.
+//!
+//! An exact count scans an index, so a table that is very large, or whose count timed out, is estimated
+//! from `pg_stats` instead. ANALYZE's sample can miss a large namespace or inflate a small one, so
+//! namespaces that were large before, and those with few sampled rows, are counted individually.
 
 use crate::postgres::Row;
 use crate::postgres::bigint::from_bigint;
@@ -12,6 +13,7 @@ use crate::postgres::parameter::TypedParameter;
 use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::sql::table_spec::COMMENT_PREFIX;
+use crate::schema::sql::table_versions::{self, TableVersion, TableVersions};
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{IDEMPOTENCY_TABLE, LARGE_NAMESPACE_ROWS, NamespaceRows};
@@ -42,6 +44,9 @@ const SLOW_COUNT_BACKOFF_FACTOR: u32 = 20;
 /// Counts tables and caches the results. All maps are keyed by table OID.
 #[derive(Debug, Default)]
 pub struct RowCounter {
+    /// The last listing of the tables, and their versions just before it.
+    tables: Vec<TableActivity>,
+    versions: TableVersions,
     cache: HashMap<i64, CachedCount>,
     /// The failures of tables that have never been counted.
     uncounted: HashMap<i64, FailureStreak>,
@@ -75,6 +80,8 @@ pub struct TableSize {
 
 #[derive(Debug, Clone)]
 struct CachedCount {
+    /// The table's version when its bytes were measured.
+    version: Option<TableVersion>,
     /// The table's cumulative number of inserted, updated and deleted rows at the time of the
     /// count.
     changes: i64,
@@ -96,8 +103,12 @@ struct CachedCount {
 type RowCounts = (u64, Vec<NamespaceRows>);
 
 /// A table's catalog entry and cumulative statistics, from `tables.sql`.
+#[derive(Debug, Clone)]
 struct TableActivity {
     oid: i64,
+    /// `None` if the table was created after the versions were read.
+    version: Option<TableVersion>,
+    is_collection_table: bool,
     schema: String,
     name: String,
     estimated_rows: f64,
@@ -129,10 +140,11 @@ impl RowCounter {
         let set_lock_timeout = format!("set lock_timeout = {LOCK_TIMEOUT_MS}");
         session.run("set lock_timeout", &set_lock_timeout).await?;
 
+        self.refresh_tables(session, schemas).await?;
+
         let mut sizes = Vec::new();
         let mut failing = HashMap::new();
-        for row in session.query("list the tables", include_str!("tables.sql"), &[&schemas, &COMMENT_PREFIX]).await? {
-            let table = TableActivity::from_row(&row);
+        for table in self.tables.clone() {
             match count_table(session, &table, self.cache.get(&table.oid), recount).await {
                 Ok(count) => {
                     self.cache.insert(table.oid, count);
@@ -142,7 +154,7 @@ impl RowCounter {
                 Err(error) => {
                     // Ignore manually created tables: they may never be countable, and search
                     // planning does not use them.
-                    if row.get("is_collection_table") {
+                    if table.is_collection_table {
                         let since = self.failing.get(&table.oid).copied().unwrap_or_else(Instant::now);
                         failing.insert(table.oid, since);
                     }
@@ -168,6 +180,19 @@ impl RowCounter {
         self.failing.values().min().copied()
     }
 
+    /// Lists the tables again if any has changed.
+    async fn refresh_tables(&mut self, session: &PgSession, schemas: &[String]) -> Result<(), PgError> {
+        let versions = table_versions::read(session, schemas).await?;
+        if versions == self.versions {
+            return Ok(());
+        }
+
+        let rows = session.query("list the tables", include_str!("tables.sql"), &[&schemas, &COMMENT_PREFIX]).await?;
+        self.tables = rows.iter().map(|row| TableActivity::from_row(row, &versions)).collect();
+        self.versions = versions;
+        Ok(())
+    }
+
     /// Warns if the table has never been counted and keeps failing. Other failures are logged at
     /// debug level, because older figures exist.
     fn log_failure(&mut self, table: &TableActivity, error: &PgError) {
@@ -186,9 +211,13 @@ impl RowCounter {
 }
 
 impl TableActivity {
-    fn from_row(row: &Row) -> Self {
+    fn from_row(row: &Row, versions: &TableVersions) -> Self {
+        let oid = row.get("oid");
+
         Self {
-            oid: row.get("oid"),
+            oid,
+            version: versions.get(&oid).copied(),
+            is_collection_table: row.get("is_collection_table"),
             schema: row.get("schema"),
             name: row.get("table_name"),
             estimated_rows: row.get("estimate"),
@@ -225,24 +254,29 @@ impl CachedCount {
     }
 }
 
-/// Measures the table's bytes, and recounts its rows if the cached count is outdated.
+/// Measures the table's bytes if it has changed, and recounts its rows if the cached count is outdated.
 async fn count_table(
     session: &PgSession,
     table: &TableActivity,
     cached: Option<&CachedCount>,
     recount: RecountPolicy,
 ) -> Result<CachedCount, PgError> {
-    // Measure one table at a time, because the size functions wait for the table's lock.
-    let size_row = session.query_one("measure a table", include_str!("table_bytes.sql"), &[&table.oid]).await?;
-    let bytes = from_bigint(size_row.get("bytes"));
-    let vector_index_bytes = from_bigint(size_row.get("vector_index_bytes"));
+    let version = table.version;
+    let (bytes, vector_index_bytes) = match cached.filter(|cached| version.is_some() && cached.version == version) {
+        Some(cached) => (cached.bytes, cached.vector_index_bytes),
+        None => {
+            // Measure one table at a time, because the size functions wait for the table's lock.
+            let row = session.query_one("measure a table", include_str!("table_bytes.sql"), &[&table.oid]).await?;
+            (from_bigint(row.get("bytes")), from_bigint(row.get("vector_index_bytes")))
+        }
+    };
 
     let is_current = |cached: &&CachedCount| {
         let is_forced = recount == RecountPolicy::Changed && cached.changes != table.changes;
         !is_forced && !cached.is_outdated(table.changes, table.deletes, table.analyze_count)
     };
     if let Some(cached) = cached.filter(is_current) {
-        return Ok(CachedCount { bytes, vector_index_bytes, ..cached.clone() });
+        return Ok(CachedCount { version, bytes, vector_index_bytes, ..cached.clone() });
     }
 
     let now = Instant::now();
@@ -271,6 +305,7 @@ async fn count_table(
     let TableActivity { changes, deletes, .. } = *table;
     let due_at = now + MAX_RECOUNT_DELAY;
     Ok(CachedCount {
+        version,
         changes,
         deletes,
         estimated_at_analyze,
@@ -399,6 +434,7 @@ mod tests {
         let estimated_until = None;
         let estimated_at_analyze = None;
         CachedCount {
+            version: None,
             changes: 1_000,
             deletes: 0,
             estimated_at_analyze,

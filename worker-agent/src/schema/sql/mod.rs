@@ -12,3 +12,4 @@ pub mod namespace_directory;
 pub mod orphans;
 pub mod provision;
 pub mod table_spec;
+pub(crate) mod table_versions;

@@ -48,7 +48,10 @@ async fn locked_table_does_not_block_the_count_of_others() {
     fixture.wait_until_applied(&agent, 5).await;
     let locker = fixture.owner_options().connect(WAIT_TIMEOUT).await.unwrap();
     locker.run("disable the idle timeout", "set idle_in_transaction_session_timeout = 0").await.unwrap();
-    locker.run("lock", "begin; lock table s0000_g1.memories in access exclusive mode").await.unwrap();
+    // A table is measured only after it has changed.
+    let change_and_lock = "begin; alter table s0000_g1.memories set (fillfactor = 90); commit;
+                           begin; lock table s0000_g1.memories in access exclusive mode";
+    locker.run("lock", change_and_lock).await.unwrap();
     insert_rows(&fixture.connect_as_coordinator().await, "s0001_g1", "n", 300).await;
     let is_counted = |status: &AgentStatus| status.tables.iter().any(|table| table.rows == 300).then_some(());
     fixture.wait_for_status(&agent, "the other table's count", is_counted).await;
