@@ -36,6 +36,19 @@ const BURST_CHECK_INTERVAL: Duration = Duration::from_millis(1_500);
 /// A requested count waits this many times the duration of the last count. That limits the load
 /// from clients that poll.
 const REQUEST_DELAY_FACTOR: u32 = 3;
+/// Each table lengthens the interval of the statements that must visit all tables or their files by this
+/// much. That keeps their load independent of the number of tables.
+const FULL_SCAN_INTERVAL_PER_TABLE: Duration = Duration::from_millis(250);
+const MAX_FULL_SCAN_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// Up to this many tables, such statements cost too little to be delayed.
+const MAX_UNDELAYED_TABLES: usize = 40;
+
+/// The last measurement of the database's size, which reads the size of every file.
+#[derive(Debug, Clone, Copy)]
+struct DatabaseSize {
+    bytes: u64,
+    measured_at: Instant,
+}
 
 /// Runs the counting loop until `stop` is cancelled.
 pub async fn run(
@@ -44,6 +57,7 @@ pub async fn run(
     stop: CancellationToken,
 ) {
     let mut counter = RowCounter::default();
+    let mut database_size = None;
     let mut idle_connection = IdleConnection::default();
     let mut server_start = None;
     let mut failures = FailureStreak::default();
@@ -58,10 +72,15 @@ pub async fn run(
             // The server may have been a standby, and replayed changes are not in its statistics.
             if server_start.replace(started_at_us) != Some(started_at_us) {
                 counter = RowCounter::default();
+                database_size = None;
                 failures.reset();
             }
 
-            match count(&worker, &desired, &mut counter, &mut idle_connection, recount, started_at).await {
+            database_size.take_if(|size: &mut DatabaseSize| is_full_scan_due(&worker, size.measured_at));
+
+            match count(&worker, &desired, &mut counter, &mut database_size, &mut idle_connection, recount, started_at)
+                .await
+            {
                 Ok(()) => failures.reset(),
                 // A table or schema was dropped during the count.
                 Err(error) if error.is_undefined_object() || error.is_starting_or_stopping() => {}
@@ -99,6 +118,14 @@ pub async fn refresh(worker: &WorkerContext) -> bool {
     matches!(timeout(FRESH_STATUS_TIMEOUT, refreshed).await, Ok(Ok(_)))
 }
 
+/// Returns true if a statement that visits all tables, and last ran at `scanned_at`, may run again.
+fn is_full_scan_due(worker: &WorkerContext, scanned_at: Instant) -> bool {
+    let tables = worker.indexes.desired().map_or(0, |desired| desired.shards.len() * desired.collections.len());
+    let interval = FULL_SCAN_INTERVAL_PER_TABLE * u32::try_from(tables).unwrap_or(u32::MAX);
+
+    tables <= MAX_UNDELAYED_TABLES || scanned_at.elapsed() >= interval.min(MAX_FULL_SCAN_INTERVAL)
+}
+
 /// Returns when a burst of WAL was written since the last count, and under 10 % of it since the
 /// previous check. Steady writes need over 10 checks for that, longer than the default interval.
 async fn end_of_burst(worker: &WorkerContext) {
@@ -114,11 +141,13 @@ async fn end_of_burst(worker: &WorkerContext) {
 }
 
 /// Publishes the table sizes, the lag of outgoing moves, and the shard schemas that are
-/// orphaned (`unplaced`) or were recreated without their rows (`emptied`).
+/// orphaned (`unplaced`) or were recreated without their rows (`emptied`). Measures the database if
+/// `database_size` is `None`.
 async fn count(
     worker: &WorkerContext,
     desired: &DesiredState,
     counter: &mut RowCounter,
+    database_size: &mut Option<DatabaseSize>,
     idle_connection: &mut IdleConnection,
     recount: RecountPolicy,
     started_at: Instant,
@@ -134,7 +163,15 @@ async fn count(
         worker.status.set_move_lag(*id, lag_bytes);
     }
 
-    let database_bytes = RowCounter::database_bytes(&session).await?;
+    let database_bytes = match *database_size {
+        Some(size) => size.bytes,
+        None => {
+            let bytes = RowCounter::database_bytes(&session).await?;
+            *database_size = Some(DatabaseSize { bytes, measured_at: started_at });
+            bytes
+        }
+    };
+
     let sizes = counter.count(&session, &served_schemas(desired), recount).await?;
     let idempotency_bytes = idempotency_bytes(&sizes);
     let tables = by_shard(desired, sizes);

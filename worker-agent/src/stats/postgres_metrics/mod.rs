@@ -12,15 +12,17 @@ mod statements;
 use crate::config::machine::disk_space;
 use crate::postgres::Row;
 use crate::postgres::error::PgError;
+use crate::postgres::session::PgSession;
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;
+use crate::stats::is_full_scan_due;
 use crate::stats::query_load::QueryLoadMeter;
 use crate::telemetry::{PgMetric, PgSample, postgres};
 use aggregation::{ObjectAggregator, ObjectSample};
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::DiskSpace;
-use statements::{MetricsQuery, for_version};
+use statements::{FULL_SCANS, MetricsQuery, for_version};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -82,10 +84,19 @@ struct MetricsCollector {
     idle_connection: IdleConnection,
     aggregator: ObjectAggregator,
     query_load: QueryLoadMeter,
+    /// `None` if the last collection failed.
+    full_scan: Option<FullScan>,
     /// The queries whose last run failed.
     failing: HashMap<&'static str, FailureStreak>,
     /// The queries for which a missing privilege was logged.
     denied: HashSet<&'static str>,
+}
+
+/// The last results of the queries that visit all tables.
+#[derive(Debug)]
+struct FullScan {
+    samples: Vec<PgSample>,
+    started_at: Instant,
 }
 
 impl MetricsCollector {
@@ -108,13 +119,34 @@ impl MetricsCollector {
         version: u32,
         samples: &mut Vec<PgSample>,
     ) -> Result<(), PgError> {
+        let recent = self.full_scan.take().filter(|scan| !is_full_scan_due(worker, scan.started_at));
         let session = self.idle_connection.take(worker, STATEMENT_TIMEOUT).await?;
+        samples.extend(self.read_samples(&session, &for_version(version)).await?);
 
-        for query in for_version(version) {
+        if let Some(scan) = recent {
+            samples.extend_from_slice(&scan.samples);
+            self.full_scan = Some(scan);
+        } else {
+            let started_at = Instant::now();
+            let scan = FullScan { samples: self.read_samples(&session, FULL_SCANS).await?, started_at };
+            samples.extend_from_slice(&scan.samples);
+
+            self.query_load.sample(&session, &worker.status).await?;
+            self.full_scan = Some(scan);
+        }
+
+        self.idle_connection.store(session);
+        Ok(())
+    }
+
+    /// Returns the results of the queries that succeed. Fails if the connection becomes unusable.
+    async fn read_samples(&mut self, session: &PgSession, queries: &[MetricsQuery]) -> Result<Vec<PgSample>, PgError> {
+        let mut samples = Vec::new();
+        for query in queries {
             match session.query(query.operation, query.sql, &[]).await {
                 Ok(rows) => {
                     self.failing.remove(query.operation);
-                    samples.extend(self.samples_from_rows(&query, &rows));
+                    samples.extend(self.samples_from_rows(query, &rows));
                 }
                 Err(error) if error.is_connection_unusable() => return Err(error),
                 // The user of an external server need not have `pg_monitor`, so this is no warning.
@@ -136,9 +168,7 @@ impl MetricsCollector {
             }
         }
 
-        self.query_load.sample(&session, &worker.status).await?;
-        self.idle_connection.store(session);
-        Ok(())
+        Ok(samples)
     }
 
     fn samples_from_rows(&mut self, query: &MetricsQuery, rows: &[Row]) -> Vec<PgSample> {

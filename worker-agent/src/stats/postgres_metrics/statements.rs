@@ -17,8 +17,24 @@ pub(super) struct MetricsQuery {
     pub(super) is_per_object: bool,
 }
 
-/// Returns the queries for a `server_version_num`, such as 180004.
-pub(super) fn for_version(version_num: u32) -> [MetricsQuery; 9] {
+/// The queries that visit every table or every file.
+pub(super) const FULL_SCANS: &[MetricsQuery] = &[
+    MetricsQuery {
+        operation: "measure the database",
+        sql: include_str!("database_size.sql"),
+        metrics: &[postgres::DATABASE_BYTES],
+        is_per_object: false,
+    },
+    MetricsQuery {
+        operation: "read the table and index statistics",
+        sql: include_str!("relations.sql"),
+        metrics: RELATIONS,
+        is_per_object: true,
+    },
+];
+
+/// Returns the other queries for a `server_version_num`, such as 180004.
+pub(super) fn for_version(version_num: u32) -> [MetricsQuery; 7] {
     let query = |operation, sql, metrics| MetricsQuery { operation, sql, metrics, is_per_object: false };
     let checkpoints = if version_num >= MIN_CHECKPOINTER_VIEW_VERSION {
         include_str!("checkpoints.sql")
@@ -35,14 +51,6 @@ pub(super) fn for_version(version_num: u32) -> [MetricsQuery; 9] {
         query("count checkpoints", checkpoints, &[postgres::CHECKPOINTS, postgres::CHECKPOINT_SECONDS]),
         // A separate query, because it needs a privilege that an external server's user may lack.
         query("measure the WAL directory", include_str!("wal_files.sql"), &[postgres::WAL_FILES_BYTES]),
-        // A separate query, because it stats every file, which is slow if there are many.
-        query("measure the database", include_str!("database_size.sql"), &[postgres::DATABASE_BYTES]),
-        MetricsQuery {
-            operation: "read the table and index statistics",
-            sql: include_str!("relations.sql"),
-            metrics: RELATIONS,
-            is_per_object: true,
-        },
     ]
 }
 
