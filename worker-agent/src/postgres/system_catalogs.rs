@@ -8,6 +8,17 @@ use crate::postgres::session::PgSession;
 
 /// The catalogs with the names, files, comments, indexes and triggers of tables.
 pub(crate) const TABLES: &[&str] = &["pg_namespace", "pg_class", "pg_index", "pg_trigger", "pg_description"];
+/// The catalogs that also show columns, role memberships and dependent objects.
+pub(crate) const DEFINITIONS: &[&str] = &[
+    "pg_namespace",
+    "pg_class",
+    "pg_index",
+    "pg_trigger",
+    "pg_description",
+    "pg_attribute",
+    "pg_auth_members",
+    "pg_depend",
+];
 
 /// A value that changes with any row of some catalogs, and when a standby is promoted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,6 +8,8 @@ use super::planner::{HnswStep, plan};
 use crate::config::machine::MachineResources;
 use crate::indexes::hnsw::sql::progress::CreateIndexProgress;
 use crate::postgres::error::PgError;
+use crate::postgres::session::PgSession;
+use crate::postgres::system_catalogs::{self, CatalogFingerprint};
 use crate::schema::sql::build_session;
 use crate::schema::sql::existing::ExistingSchemas;
 use crate::server::idle_connection::IdleConnection;
@@ -18,7 +20,7 @@ use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::api::index_build::{HnswBuild, HnswBuildState};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{DesiredState, REFERENCE_SCHEMA, TableStats, shard_schema};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -79,6 +81,9 @@ struct HnswReconciler {
     worker: Arc<WorkerContext>,
     /// The connection for queries of PostgreSQL's system catalogs.
     connection: IdleConnection,
+    existing: ExistingSchemas,
+    /// `existing` is current while the system catalogs have this fingerprint.
+    fingerprint: Option<CatalogFingerprint>,
     job: Option<HnswJob>,
     /// Failed builds and failed drops have separate delays, so that the invalid index that a failed
     /// build leaves is dropped at once.
@@ -99,6 +104,8 @@ impl HnswReconciler {
         Self {
             worker,
             connection: IdleConnection::default(),
+            existing: ExistingSchemas::default(),
+            fingerprint: None,
             job: None,
             failed_builds: HashMap::new(),
             failed_drops: HashMap::new(),
@@ -121,7 +128,9 @@ impl HnswReconciler {
         };
 
         let session = self.connection.take(&self.worker, CATALOG_QUERY_TIMEOUT).await?;
-        let tables = plan_tables(desired, &ExistingSchemas::read(&session).await?, &stats);
+        self.refresh_existing(&session).await?;
+
+        let tables = plan_tables(desired, &self.existing, &stats);
         let needs_build = |id: &TableId| tables.iter().any(|table| table.plan.needs_build && table.id() == *id);
         self.failed_builds.retain(|id, _| needs_build(id));
 
@@ -142,6 +151,23 @@ impl HnswReconciler {
         let started = self.start_next_job(&tables).await;
         self.publish(&tables, Some(counted_at));
         started
+    }
+
+    /// Reads the tables and their vector indexes again, unless they cannot have changed.
+    async fn refresh_existing(&mut self, session: &PgSession) -> Result<(), PgError> {
+        let fingerprint = system_catalogs::fingerprint(session, system_catalogs::TABLES).await?;
+        if self.fingerprint == Some(fingerprint) {
+            return Ok(());
+        }
+
+        self.existing = ExistingSchemas::read(session).await?;
+
+        // A build starts and fails without a change of the catalogs.
+        let tables = self.existing.schemas.values().flat_map(BTreeMap::values);
+        let is_stable =
+            tables.flat_map(|table| table.vector_indexes.values()).all(|index| index.valid && !index.building);
+        self.fingerprint = is_stable.then_some(fingerprint);
+        Ok(())
     }
 
     /// Starts the first step that can run: drops, then missing indexes, then rebuilds.

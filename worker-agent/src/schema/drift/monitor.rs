@@ -6,6 +6,7 @@
 use super::compare::{DriftRemedy, SchemaDrift, compare};
 use crate::postgres::checksums;
 use crate::postgres::error::PgError;
+use crate::postgres::system_catalogs::{self, CatalogFingerprint};
 use crate::schema::apply::SchemaApplier;
 use crate::schema::plan;
 use crate::schema::sql::definitions;
@@ -17,7 +18,7 @@ use crate::state::issues::IssueSource;
 use crate::state::worker::WorkerContext;
 use atoll_proto::internal::agent::DesiredState;
 use atoll_proto::internal::server_issue::IssueKind;
-use atoll_proto::{Distribution, error_chain};
+use atoll_proto::{CatalogVersion, Distribution, error_chain};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,6 +43,15 @@ pub struct DriftMonitor {
     checked: watch::Sender<Option<Instant>>,
 }
 
+/// Everything that the result of comparing the tables depends on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ComparisonInput {
+    catalog_version: CatalogVersion,
+    converged: bool,
+    fingerprint: CatalogFingerprint,
+    is_autovacuum_on: bool,
+}
+
 impl DriftMonitor {
     /// Creates a monitor, which does nothing until [`Self::run`] is called.
     pub fn new(worker: Arc<WorkerContext>, applier: Arc<SchemaApplier>) -> Self {
@@ -61,11 +71,12 @@ impl DriftMonitor {
         let checks = async {
             let mut idle_connection = IdleConnection::default();
             let mut failed_repairs = BTreeMap::new();
+            let mut clean_input = None;
             let mut previous_check_time = Duration::ZERO;
 
             loop {
                 let started = Instant::now();
-                let drift = self.check(&mut idle_connection).await.unwrap_or_else(|error| {
+                let drift = self.check(&mut idle_connection, &mut clean_input).await.unwrap_or_else(|error| {
                     // The health check reports a server that is down.
                     tracing::debug!(error = error_chain(&error), "failed to check for schema drift");
                     Vec::new()
@@ -78,8 +89,12 @@ impl DriftMonitor {
                 previous_check_time = check_time;
                 let pause = self.worker.config.stats_interval().max(typical_time * PAUSE_PER_CHECK_TIME);
 
-                if !self.repair(&drift, &mut failed_repairs).await {
-                    let _ = tokio::time::timeout(pause, self.requested.notified()).await;
+                if self.repair(&drift, &mut failed_repairs).await {
+                    continue;
+                }
+
+                if tokio::time::timeout(pause, self.requested.notified()).await.is_ok() {
+                    clean_input = None;
                 }
             }
         };
@@ -91,8 +106,14 @@ impl DriftMonitor {
     }
 
     /// Publishes and returns the drift. Keeps the previous result while a desired state is being
-    /// applied.
-    async fn check(&self, idle_connection: &mut IdleConnection) -> Result<Vec<SchemaDrift>, PgError> {
+    /// applied. `clean_input` is the input of the last comparison if that found no drift. The tables are
+    /// compared again only if it has changed.
+    async fn check(
+        &self,
+        idle_connection: &mut IdleConnection,
+        clean_input: &mut Option<ComparisonInput>,
+    ) -> Result<Vec<SchemaDrift>, PgError> {
+        let previous_input = clean_input.take();
         let issues = &self.worker.status.issues;
         if self.worker.server.check_ready().is_err() {
             issues.set(IssueSource::ForeignObjects, Vec::new());
@@ -107,10 +128,19 @@ impl DriftMonitor {
         let checksum_issue = checksums::failure_issue(&session).await?;
         issues.set(IssueSource::Checksums, Vec::from_iter(checksum_issue));
 
+        let is_autovacuum_on = definitions::is_autovacuum_on(&session).await?;
+        let fingerprint = system_catalogs::fingerprint(&session, system_catalogs::DEFINITIONS).await?;
+        let input =
+            ComparisonInput { catalog_version: desired.catalog_version, converged, fingerprint, is_autovacuum_on };
+        if previous_input == Some(input) {
+            idle_connection.store(session);
+            *clean_input = previous_input;
+            return Ok(Vec::new());
+        }
+
         let schemas: Vec<String> = plan::desired_schemas(&desired).into_iter().map(|(schema, _)| schema).collect();
         let tables = definitions::read_tables(&session, &schemas).await?;
         let foreign = foreign_objects::issues(&session, &desired).await?;
-        let is_autovacuum_on = definitions::is_autovacuum_on(&session).await?;
         idle_connection.store(session);
 
         let latest = self.applier.last_attempt().await;
@@ -127,6 +157,8 @@ impl DriftMonitor {
         }
         found.extend(drift.iter().map(SchemaDrift::issue));
         issues.set(IssueSource::Schema, found);
+
+        *clean_input = drift.is_empty().then_some(input);
         Ok(drift)
     }
 
