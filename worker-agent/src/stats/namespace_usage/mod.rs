@@ -1,6 +1,7 @@
 //! Finds the namespaces that have reached their collection's quota, on the primary.
 //!
-//! The task scans each table once, in pages, and then polls it for changed rows by transaction ID.
+//! The task scans each table once, in pages, and then reads its changed rows by transaction ID.
+//! One statement finds the tables that have any.
 //! See `docs/explanation/adr/0030-namespace-quotas.md`.
 
 mod ledger;
@@ -66,18 +67,19 @@ async fn track(worker: &WorkerContext, desired: &mut DesiredWatch) -> Result<(),
     sql::prepare_session(&session).await?;
 
     let mut trackers = HashMap::new();
+    let (mut previous, _) = sql::cursor(&session).await?;
     loop {
         let started_at = Instant::now();
         let Some(state) = desired.borrow().clone() else { return Ok(()) };
         let (cursor, now) = sql::cursor(&session).await?;
         trackers = select_trackers(&state, trackers, &cursor);
 
-        let filenodes = sql::filenodes(&session, trackers.values().map(|tracker| &tracker.table)).await?;
-        for (tracker, filenode) in trackers.values_mut().zip(filenodes) {
-            if filenode != tracker.filenode {
-                tracker.restart_scan(filenode);
-            }
+        if cursor != previous || trackers.values().any(|tracker| tracker.filenode.is_none()) {
+            check_tables(&session, &mut trackers, &previous, &cursor).await?;
+            previous = cursor.clone();
+        }
 
+        for tracker in trackers.values_mut() {
             match tracker.poll(&session, &cursor, now).await {
                 Ok(()) => tracker.failures.reset(),
                 Err(error) if error.is_connection_unusable() => return Err(error),
@@ -97,6 +99,28 @@ async fn track(worker: &WorkerContext, desired: &mut DesiredWatch) -> Result<(),
 
         sleep(POLL_INTERVAL.max(started_at.elapsed())).await;
     }
+}
+
+/// Restarts the trackers of replaced tables, and advances those of unchanged tables from `previous` to
+/// `cursor`, which saves their polls.
+async fn check_tables(
+    session: &PgSession,
+    trackers: &mut Trackers,
+    previous: &Cursor,
+    cursor: &Cursor,
+) -> Result<(), PgError> {
+    let states = sql::table_states(session, trackers.values().map(|tracker| &tracker.table), previous).await?;
+
+    for (tracker, state) in trackers.values_mut().zip(states) {
+        if state.filenode != tracker.filenode {
+            tracker.restart_scan(state.filenode);
+        }
+        if !state.has_changes && tracker.cursor == *previous {
+            tracker.cursor = cursor.clone();
+        }
+    }
+
+    Ok(())
 }
 
 /// The trackers by collection and schema.

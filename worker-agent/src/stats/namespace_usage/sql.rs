@@ -25,6 +25,14 @@ pub(super) struct Cursor {
     in_progress: Vec<i64>,
 }
 
+/// A table's file, and whether the table was written.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TableState {
+    /// A `TRUNCATE` or a recreation changes it. `None` if the table is missing.
+    pub(super) filenode: Option<u32>,
+    pub(super) has_changes: bool,
+}
+
 /// Configures a new session. A locked table must not delay the others, and a stale estimate must not
 /// turn a poll into a scan of the table.
 pub(super) async fn prepare_session(session: &PgSession) -> Result<(), PgError> {
@@ -38,17 +46,18 @@ pub(super) async fn cursor(session: &PgSession) -> Result<(Cursor, SystemTime), 
     Ok((Cursor { xmax: row.get(0), in_progress: row.get(1) }, row.get(2)))
 }
 
-/// Returns each table's file node, which a `TRUNCATE` or a recreation changes. `None` if the table is missing.
-pub(super) async fn filenodes(
+/// Returns the state of each table, with the writes that `cursor` does not cover.
+pub(super) async fn table_states(
     session: &PgSession,
     tables: impl Iterator<Item = &QuotaTable>,
-) -> Result<Vec<Option<u32>>, PgError> {
+    cursor: &Cursor,
+) -> Result<Vec<TableState>, PgError> {
     let names: Vec<&str> = tables.map(|table| table.name.as_str()).collect();
-    let statement = "select pg_relation_filenode(to_regclass(name))
-                       from unnest($1) with ordinality as tables (name, place) order by place";
+    let statement = include_str!("table_states.sql").replace("{uncovered}", &uncovered_sql());
 
-    let rows = session.query("read the tables' file nodes", statement, &[&names]).await?;
-    Ok(rows.iter().map(|row| row.get(0)).collect())
+    let rows =
+        session.query("find the changed tables", &statement, &[&cursor.xmax, &cursor.in_progress, &names]).await?;
+    Ok(rows.iter().map(|row| TableState { filenode: row.get(0), has_changes: row.get(1) }).collect())
 }
 
 /// A collection's table in one schema.
@@ -67,8 +76,7 @@ impl QuotaTable {
 
     /// Returns the namespaces that changed since `cursor`, each with the usage of its written rows.
     pub(super) async fn changes(&self, session: &PgSession, cursor: &Cursor) -> Result<Vec<NamespaceCount>, PgError> {
-        let uncovered = tail_sql::uncovered("$1::int8::text::xid8", "$2::int8[]::text[]::xid8[]");
-        let statement = include_str!("changes.sql").replace("{uncovered}", &uncovered);
+        let statement = include_str!("changes.sql").replace("{uncovered}", &uncovered_sql());
         self.query(session, &statement, &[&cursor.xmax, &cursor.in_progress, &self.name]).await
     }
 
@@ -110,6 +118,11 @@ impl QuotaTable {
         let rows = session.query(format!("measure the namespaces of {}", self.name), &statement, parameters).await?;
         Ok(rows.iter().map(decode_count).collect())
     }
+}
+
+/// Returns the condition for the writes that the cursor in the first 2 parameters does not cover.
+fn uncovered_sql() -> String {
+    tail_sql::uncovered("$1::int8::text::xid8", "$2::int8[]::text[]::xid8[]")
 }
 
 fn decode_count(row: &Row) -> NamespaceCount {
