@@ -7,7 +7,8 @@ use atoll_core::catalog::Worker;
 use atoll_proto::WorkerId;
 use atoll_proto::api::archive::ArchiveStatus;
 use atoll_proto::internal::agent::{
-    AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, KNOWN_TABLES_QUERY, STATUS_PATH,
+    AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, KNOWN_INDEXES_QUERY,
+    KNOWN_TABLES_QUERY, STATUS_PATH,
 };
 use atoll_proto::internal::archive::{ARCHIVE_COMMAND_PATH, ARCHIVE_STATUS_PATH, ArchiveCommand, ArchiveResponse};
 use atoll_proto::internal::catalog_copy::{CATALOG_PATH, CatalogCopy, CopyStatus, StoredCatalog};
@@ -51,21 +52,28 @@ impl AgentClient {
         self.send(AgentRequest::get(agent_url, STATUS_PATH), deadline).await
     }
 
-    /// Like [`Self::status`], but the table statistics are sent only if they differ from those of `previous`.
+    /// Like [`Self::status`], but the tables and the indexes are sent only if they differ from those of `previous`.
     async fn status_since(
         &self,
         agent_url: &str,
         previous: Option<&AgentStatus>,
         deadline: Instant,
     ) -> Result<AgentStatus, CallError> {
-        let Some(AgentStatus { tables_id: Some(known_id), tables: known_tables, .. }) = previous else {
-            return self.status(agent_url, deadline).await;
-        };
+        let Some(known) = previous else { return self.status(agent_url, deadline).await };
 
-        let path = format!("{STATUS_PATH}?{KNOWN_TABLES_QUERY}{known_id}");
+        let tables = known.tables_id.map(|id| format!("{KNOWN_TABLES_QUERY}{id}"));
+        let indexes = known.indexes_id.map(|id| format!("{KNOWN_INDEXES_QUERY}{id}"));
+        let parameters: Vec<String> = tables.into_iter().chain(indexes).collect();
+
+        let path = format!("{STATUS_PATH}?{}", parameters.join("&"));
         let mut status: AgentStatus = self.client.get(agent_url, &path, deadline).await?;
-        if status.tables_id == Some(*known_id) {
-            status.tables.clone_from(known_tables);
+
+        if known.tables_id.is_some() && status.tables_id == known.tables_id {
+            status.tables.clone_from(&known.tables);
+        }
+        if known.indexes_id.is_some() && status.indexes_id == known.indexes_id {
+            status.quantized_indexes.clone_from(&known.quantized_indexes);
+            status.text_indexes.clone_from(&known.text_indexes);
         }
 
         Ok(status)

@@ -65,6 +65,7 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
         query_loads: BTreeMap::new(),
         quantized_indexes: Vec::new(),
         text_indexes: Vec::new(),
+        indexes_id: None,
         builds: Vec::new(),
         stats_pending: false,
         moves: Vec::new(),

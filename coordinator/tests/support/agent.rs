@@ -80,6 +80,7 @@ async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<Age
         query_loads: Default::default(),
         quantized_indexes: Vec::new(),
         text_indexes: Vec::new(),
+        indexes_id: None,
         builds: Vec::new(),
         stats_pending: false,
         tables_id: None,

@@ -33,9 +33,11 @@ pub use crate::internal::worker_database::{DesiredCollection, PostgresAddress, s
 
 /// Agent endpoint: `GET` returns [`AgentStatus`].
 pub const STATUS_PATH: &str = "/agent/v1/status";
-/// The query string of [`STATUS_PATH`], followed by an [`AgentStatus::tables_id`]. If that ID is still current, the
+/// A query parameter of [`STATUS_PATH`], followed by an [`AgentStatus::tables_id`]. If that ID is still current, the
 /// response has no tables.
 pub const KNOWN_TABLES_QUERY: &str = "known_tables=";
+/// Like [`KNOWN_TABLES_QUERY`], for [`AgentStatus::indexes_id`] and the quantized and text indexes.
+pub const KNOWN_INDEXES_QUERY: &str = "known_indexes=";
 /// Agent endpoint: `GET` recounts the changed tables, replans the HNSW indexes and returns
 /// [`AgentStatus`]. After [`FRESH_STATUS_TIMEOUT`] it returns the previous figures.
 pub const FRESH_STATUS_PATH: &str = "/agent/v1/status/fresh";
@@ -304,6 +306,10 @@ pub struct AgentStatus {
     /// The text index of each served table whose collection has the setting `text_index`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub text_indexes: Vec<AgentIndexStatus>,
+    /// A random number that changes whenever `quantized_indexes` or `text_indexes` do. Both are empty if
+    /// the request named it as known. See [`KNOWN_INDEXES_QUERY`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub indexes_id: Option<u64>,
     /// The running and queued HNSW index builds.
     pub builds: Vec<HnswBuild>,
     /// True if a [`FRESH_STATUS_PATH`] request timed out while a burst of writes was still uncounted.

@@ -16,7 +16,6 @@ use crate::replication::{GroupMember, MemberError};
 use crate::schema::DriftMonitor;
 use crate::schema::access::AccessReconciler;
 use crate::schema::apply::{ApplyError, SchemaApplier};
-use crate::state::index_version::IndexPart;
 use crate::state::worker::WorkerContext;
 use crate::stats;
 use crate::stats::postgres_metrics;
@@ -25,7 +24,8 @@ use atoll_proto::api::archive::ArchiveStatus;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{
-    AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, KNOWN_TABLES_QUERY, STATUS_PATH,
+    AgentStatus, DESIRED_STATE_PATH, DesiredState, DesiredStateAck, FRESH_STATUS_PATH, KNOWN_INDEXES_QUERY,
+    KNOWN_TABLES_QUERY, STATUS_PATH,
 };
 use atoll_proto::internal::archive::{ARCHIVE_COMMAND_PATH, ARCHIVE_STATUS_PATH, ArchiveCommand, ArchiveResponse};
 use atoll_proto::internal::catalog_copy::{CATALOG_PATH, CatalogCopy, CopyStatus, StoredCatalog};
@@ -139,28 +139,25 @@ impl Listener for AgentTlsListener {
 
 /// Returns the status, without the table statistics if the caller already has them.
 async fn get_status(State(state): State<AgentApiState>, uri: Uri) -> Json<AgentStatus> {
-    let known_id = uri.query().and_then(|query| query.strip_prefix(KNOWN_TABLES_QUERY)?.parse().ok());
+    let known_id = |name: &str| uri.query()?.split('&').find_map(|pair| pair.strip_prefix(name)?.parse::<u64>().ok());
 
-    let mut status = full_status(&state);
-    if known_id.is_some() && known_id == status.tables_id {
-        status.tables.clear();
-    }
-
-    Json(status)
+    Json(build_status(&state, known_id(KNOWN_TABLES_QUERY), known_id(KNOWN_INDEXES_QUERY)))
 }
 
-fn full_status(state: &AgentApiState) -> AgentStatus {
+/// Returns the status without the tables and the indexes whose IDs the caller knows.
+fn build_status(state: &AgentApiState, known_tables: Option<u64>, known_indexes: Option<u64>) -> AgentStatus {
     let WorkerContext { status, config, .. } = &*state.worker;
     let member = state.member.as_ref().and_then(|member| member.status());
-    let indexes = &state.worker.indexes;
     let is_primary = state.worker.server.check_ready().is_ok();
+    let indexes = state.worker.indexes.report(is_primary, known_indexes);
 
     AgentStatus {
         member,
         archive: state.archiver.as_ref().map(|archiver| archiver.status()),
-        quantized_indexes: indexes.status(IndexPart::Quantized, is_primary),
-        text_indexes: indexes.status(IndexPart::Text, is_primary),
-        ..status.report(config)
+        quantized_indexes: indexes.quantized,
+        text_indexes: indexes.text,
+        indexes_id: indexes.id,
+        ..status.report(config, known_tables)
     }
 }
 
@@ -168,7 +165,7 @@ fn full_status(state: &AgentApiState) -> AgentStatus {
 /// not finish and a burst of writes is still uncounted.
 async fn get_fresh_status(State(state): State<AgentApiState>) -> Json<AgentStatus> {
     let stats_pending = !stats::refresh(&state.worker).await && state.worker.status.has_uncounted_burst();
-    Json(AgentStatus { stats_pending, ..full_status(&state) })
+    Json(AgentStatus { stats_pending, ..build_status(&state, None, None) })
 }
 
 async fn post_usage_request(

@@ -23,6 +23,7 @@ const WARM_START_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct IndexRegistry {
     desired: Mutex<Option<Arc<DesiredState>>>,
     published: RwLock<PublishedIndexes>,
+    last_report: Mutex<IndexReport>,
     refresh_requested: AtomicBool,
     /// A poll has been requested for each table with a write that committed before this time.
     changes_found_at: Mutex<Option<Instant>>,
@@ -42,6 +43,15 @@ pub(crate) struct PublishedIndexes {
     pub(crate) disconnected: bool,
     /// By collection and schema.
     pub(crate) tables: HashMap<CollectionId, HashMap<String, Arc<TableHandle>>>,
+}
+
+/// The status of all indexes, for coordinators.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct IndexReport {
+    /// A random number that changes with the other fields. `None` until there has been an index.
+    pub(crate) id: Option<u64>,
+    pub(crate) quantized: Vec<AgentIndexStatus>,
+    pub(crate) text: Vec<AgentIndexStatus>,
 }
 
 /// Connects the task of one table with the users of its index.
@@ -163,6 +173,19 @@ impl IndexRegistry {
         }
 
         statuses
+    }
+
+    /// Returns the [`Self::status`] of both parts, or only the ID if that is `known_id`.
+    pub(crate) fn report(&self, is_primary: bool, known_id: Option<u64>) -> IndexReport {
+        let quantized = self.status(IndexPart::Quantized, is_primary);
+        let text = self.status(IndexPart::Text, is_primary);
+
+        let mut last = self.last_report.lock();
+        if last.quantized != quantized || last.text != text {
+            *last = IndexReport { id: Some(rand::random()), quantized, text };
+        }
+
+        if last.id == known_id { IndexReport { id: known_id, ..IndexReport::default() } } else { last.clone() }
     }
 
     pub(crate) fn desired(&self) -> Option<Arc<DesiredState>> {

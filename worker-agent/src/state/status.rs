@@ -109,6 +109,14 @@ struct ObservedStatus {
 }
 
 impl ObservedStatus {
+    fn tables_unless_known(&self, known_id: Option<u64>) -> Vec<TableStats> {
+        if known_id.is_some() && known_id == self.tables_id {
+            return Vec::new();
+        }
+
+        self.tables.iter().map(|table| self.with_hnsw_state(table)).collect()
+    }
+
     fn with_hnsw_state(&self, table: &TableStats) -> TableStats {
         let hnsw_ready = self.hnsw.ready.contains(&(table.shard, table.collection.clone()));
         TableStats { hnsw_ready, ..table.clone() }
@@ -134,8 +142,8 @@ impl StatusStore {
         Some(DiskSpace { free_bytes: disk.free_bytes.saturating_sub(released_bytes), ..disk })
     }
 
-    /// Builds the status report for coordinators.
-    pub fn report(&self, config: &AgentConfig) -> AgentStatus {
+    /// Builds the status report for coordinators. It has no tables if their ID is `known_tables`.
+    pub fn report(&self, config: &AgentConfig, known_tables: Option<u64>) -> AgentStatus {
         let disk = self.disk(config);
         self.read(|observed| AgentStatus {
             name: config.name.clone(),
@@ -154,13 +162,14 @@ impl StatusStore {
             unplaced_schemas: observed.unplaced_schemas.clone(),
             emptied_schemas: observed.emptied_schemas.clone(),
             bytes: observed.bytes,
-            tables: observed.tables.iter().map(|table| observed.with_hnsw_state(table)).collect(),
+            tables: observed.tables_unless_known(known_tables),
             tables_id: observed.tables_id,
             idempotency_bytes: observed.idempotency_bytes.clone(),
             stats_age_seconds: observed.stats_age_seconds(),
             query_loads: observed.query_loads.clone(),
             quantized_indexes: Vec::new(),
             text_indexes: Vec::new(),
+            indexes_id: None,
             builds: observed.hnsw.builds.clone(),
             visible_lsn: observed.visible_lsn,
             moves: observed.moves.values().cloned().collect(),

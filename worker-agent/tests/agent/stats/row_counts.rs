@@ -2,8 +2,9 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::support::{WorkerFixture, collection, desired_state};
-use atoll_proto::internal::agent::{AgentStatus, KNOWN_TABLES_QUERY};
-use std::time::Duration;
+use atoll_proto::internal::agent::{AgentStatus, KNOWN_INDEXES_QUERY, KNOWN_TABLES_QUERY};
+use atoll_proto::internal::index::AgentIndexState;
+use std::time::{Duration, Instant};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -82,6 +83,36 @@ async fn status_omits_the_tables_until_they_change() {
 
     let changed = agent.status_with_query(&query).await.unwrap();
     assert!(changed.tables_id != Some(known_id) && is_counted(&changed).is_some(), "{changed:?}");
+    agent.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_omits_the_indexes_until_they_change() {
+    let fixture = WorkerFixture::new("known-indexes").await;
+    fixture.coordinator.set_desired(desired_state(5, vec![collection(5, "memories")], Vec::new()));
+    let agent = fixture.start_agent();
+
+    let built_id = |status: &AgentStatus| {
+        let is_built = status.quantized_indexes.iter().all(|index| index.state == AgentIndexState::Ready);
+        status.indexes_id.filter(|_| is_built)
+    };
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let query = loop {
+        // The lag of a first poll can still change the ID.
+        let known_id = fixture.wait_for_status(&agent, "the indexes", built_id).await;
+        let query = format!("?{KNOWN_TABLES_QUERY}0&{KNOWN_INDEXES_QUERY}{known_id}");
+        if agent.status_with_query(&query).await.unwrap().quantized_indexes.is_empty() {
+            break query;
+        }
+        assert!(Instant::now() < deadline, "the status always has the indexes");
+    };
+
+    insert_rows(&fixture.connect_as_coordinator().await, "s0001_g1", "n", 300).await;
+    let is_indexed =
+        |status: &AgentStatus| status.quantized_indexes.iter().any(|index| index.rows == 300).then_some(());
+    fixture.wait_for_status(&agent, "the new rows", is_indexed).await;
+
+    assert!(is_indexed(&agent.status_with_query(&query).await.unwrap()).is_some());
     agent.stop();
 }
 
