@@ -6,6 +6,7 @@
 mod pass;
 mod plan;
 mod reconciler;
+mod snapshot_ages;
 mod sql;
 pub mod watchdog;
 

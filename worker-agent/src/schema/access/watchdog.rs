@@ -3,6 +3,7 @@
 //! A session can disable its own timeouts, so PostgreSQL alone cannot keep it from stalling a cutover,
 //! a drop or `VACUUM`. The rules are in `sql/sessions.sql`. They also apply on managed standbys.
 
+use super::snapshot_ages::SnapshotAges;
 use super::sql::roles;
 use crate::postgres::connect::ConnectOptions;
 use crate::postgres::error::PgError;
@@ -26,6 +27,7 @@ const SHUTDOWN_DELAY: Duration = Duration::from_secs(60);
 pub async fn run(worker: Arc<WorkerContext>, socket: Option<ConnectOptions>, stop: CancellationToken) {
     let checks = async {
         let mut idle_connection = IdleConnection::default();
+        let mut snapshots = SnapshotAges::default();
         let mut active_until = Instant::now();
 
         loop {
@@ -35,7 +37,7 @@ pub async fn run(worker: Arc<WorkerContext>, socket: Option<ConnectOptions>, sto
 
             let mut has_sessions = false;
             if Instant::now() < active_until {
-                match check(&worker, socket.as_ref(), &mut idle_connection).await {
+                match check(&worker, socket.as_ref(), &mut idle_connection, &mut snapshots).await {
                     Ok(found) => has_sessions = found,
                     // The health check reports a server that is down.
                     Err(error) => tracing::debug!(error = error_chain(&error), "failed to check the SQL sessions"),
@@ -59,6 +61,7 @@ async fn check(
     worker: &WorkerContext,
     socket: Option<&ConnectOptions>,
     idle_connection: &mut IdleConnection,
+    snapshots: &mut SnapshotAges,
 ) -> Result<bool, PgError> {
     let connect = async {
         let options = socket.cloned().unwrap_or_else(|| worker.connect_options());
@@ -70,7 +73,7 @@ async fn check(
     let is_revoked = |role: &str| {
         worker.indexes.desired().is_some_and(|desired| desired.sql_logins.keys().all(|name| name.role() != role))
     };
-    let has_sessions = roles::enforce_session_limits(&session, is_revoked).await?;
+    let has_sessions = roles::enforce_session_limits(&session, snapshots, is_revoked).await?;
 
     idle_connection.store(session);
     Ok(has_sessions)

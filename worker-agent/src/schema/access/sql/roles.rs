@@ -1,20 +1,23 @@
 //! Creates, revokes and drops the logins' roles, and terminates their sessions.
 
+use crate::postgres::Row;
 use crate::postgres::error::PgError;
 use crate::postgres::lock_retry::{self, CancelPolicy};
 use crate::postgres::parameter::TypedParameter;
 use crate::postgres::session::PgSession;
 use crate::schema::access::plan::{ActualRole, GROUP_ROLE, NAME_PATTERN, role_comment};
+use crate::schema::access::snapshot_ages::{MAX_SNAPSHOT_AGE, SnapshotAges};
 use atoll_proto::SqlLoginName;
 use atoll_proto::internal::agent::COORDINATOR_ROLE;
 use atoll_proto::internal::sql_access::SqlLogin;
 use jiff::Timestamp;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
+use std::time::Instant;
 
 const MAX_SESSIONS_PER_LOGIN: u32 = 5;
 /// Half of the connections that coordinators leave free on a server.
 const MAX_SESSIONS_PER_SERVER: i32 = 10;
-const MAX_TRANSACTION_SECONDS: f64 = 300.0;
+const MAX_TRANSACTION_SECONDS: f64 = MAX_SNAPSHOT_AGE.as_secs_f64();
 /// A session can override these defaults. Privileges and the watchdog enforce the actual limits.
 const SESSION_DEFAULTS: [&str; 3] =
     ["default_transaction_read_only = on", "statement_timeout = '60s'", "idle_in_transaction_session_timeout = '10s'"];
@@ -127,6 +130,7 @@ pub(in crate::schema::access) async fn allows_prepared_transactions(session: &Pg
 /// false if there is no session.
 pub(in crate::schema::access) async fn enforce_session_limits(
     session: &PgSession,
+    snapshots: &mut SnapshotAges,
     is_revoked: impl Fn(&str) -> bool,
 ) -> Result<bool, PgError> {
     let operation = "check the SQL logins' sessions";
@@ -134,13 +138,17 @@ pub(in crate::schema::access) async fn enforce_session_limits(
     let parameters: [&dyn TypedParameter; 3] = [&NAME_PATTERN, &MAX_SESSIONS_PER_SERVER, &MAX_TRANSACTION_SECONDS];
     let rows = session.query(operation, statement, &parameters).await?;
 
+    let snapshot_xmin = |row: &Row| row.get::<_, Option<i64>>(3);
+    let overdue = snapshots.find_overdue(rows.iter().filter_map(snapshot_xmin), Instant::now());
+
     for row in &rows {
         let pid: i32 = row.get(0);
         let role: String = row.get(1);
         let broken_limit: Option<String> = row.get(2);
         let revocation = is_revoked(&role).then_some("the login was revoked");
+        let old_snapshot = snapshot_xmin(row).filter(|xmin| overdue.contains(xmin)).map(|_| "its snapshot is too old");
 
-        if let Some(reason) = broken_limit.as_deref().or(revocation) {
+        if let Some(reason) = broken_limit.as_deref().or(revocation).or(old_snapshot) {
             session.query(operation, "select pg_terminate_backend($1)", &[&pid]).await?;
             tracing::info!(pid, role, reason, "terminated a SQL login's session");
         }

@@ -1,8 +1,9 @@
 -- Lists the sessions of SQL logins, each with the reason to terminate it, or NULL. $1 is the pattern
 -- of the logins' role names, $2 the limit of sessions, and $3 the limit of a transaction's seconds.
+-- The last column is the xmin of a snapshot that delays vacuum, or NULL.
 -- A session whose role no longer exists counts on a standby, which replays the drop of a role.
 with sessions as (
-    select a.pid, a.usesysid, a.usename, a.xact_start, a.backend_xid,
+    select a.pid, a.usesysid, a.usename, a.xact_start, a.backend_xid, a.backend_xmin,
            coalesce(r.rolcanlogin and coalesce(r.rolvaliduntil > now(), true), false) as is_valid,
            row_number() over (order by a.backend_start) as position
       from pg_stat_activity a
@@ -31,5 +32,6 @@ select s.pid,
             when s.xact_start is null or s.xact_start > now() - interval '100 milliseconds' then null
             when s.pid in (select unnest(pg_blocking_pids(pid)) from locks where not granted)
                 then 'it blocked another session'
-       end
+       end,
+       case when age(s.backend_xmin) > age(pg_snapshot_xmin(pg_current_snapshot())::xid) then s.backend_xmin::text::bigint end
   from sessions s
