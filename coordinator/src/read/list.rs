@@ -1,37 +1,26 @@
 //! Lists and counts the entries of one or more namespaces.
 
 use super::page_merger::{MergedPage, PageMerger};
+use super::scatter::{MAX_CONCURRENT_BATCHES, ShardQuery};
 use super::{EntryReader, ReadOptions};
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::namespace_selection;
-use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::routing::scope::CollectionScope;
 use crate::traces;
 use atoll_core::filter;
+use atoll_postgres::pool::ReservedRows;
 use atoll_postgres::sql::knn::SearchScope;
-use atoll_postgres::sql::list::{ListOrder, PageCursor, PageQuery, SortField};
+use atoll_postgres::sql::list::{ListOrder, ListedEntry, PageQuery, SortField};
+use atoll_postgres::sql::read::EntryCount;
 use atoll_postgres::sql::{list, read};
 use atoll_proto::api::entry::{CountEntriesRequest, EntryPage, ListEntriesRequest};
 use atoll_proto::api::filter::Filter;
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use tracing::Instrument;
 
-/// Maximum number of shards that one list or count reads concurrently. It bounds the connections
-/// that the request takes, and the pages that it holds in memory.
-const MAX_CONCURRENT_SHARDS: usize = 8;
-
 const ONE_SCOPE: &str = "specify exactly one of namespace, namespaces, prefix and \"all\": true";
-
-/// The next read of one shard's entries for a page.
-struct ShardRead {
-    target: ShardTarget,
-    selected: SearchScope,
-    /// The last entry of the shard's first read. `None` for that first read.
-    resume_after: Option<PageCursor>,
-}
 
 impl EntryReader {
     /// Returns one page of the entries of the requested namespaces.
@@ -101,32 +90,23 @@ impl EntryReader {
 
         let shards = self.locate(scope, selected, options).await?;
         let first_limit = first_read_limit(page.limit, shards.len());
-        let read = |shard: ShardRead| async move {
-            let selected = &shard.selected;
-            let page = &match &shard.resume_after {
-                Some(after) => PageQuery { after: Some(after), ..*page },
-                None => PageQuery { limit: first_limit, ..*page },
-            };
 
-            let read = self.read_shard(scope, &shard.target, options, |target: ShardTarget| async move {
-                list::page(&target.pool, &target.table, selected, page, options.deadline).await
-            });
-            let entries = read.await?;
-            Ok((shard, entries))
-        };
+        let mut first_reads = Vec::new();
+        for (target, selected) in &shards {
+            first_reads
+                .push(ShardQuery { target, query: list::page(selected, PageQuery { limit: first_limit, ..*page }) });
+        }
 
         let mut merger = PageMerger::new(page.limit as usize - 1, page.order.descending);
         let mut unfinished = Vec::new();
-        let first_reads =
-            shards.into_iter().map(|(target, selected)| ShardRead { target, selected, resume_after: None });
-        for_each_shard(first_reads.collect(), read, |(shard, entries)| {
+        let merge = |index: usize, entries: ReservedRows<ListedEntry>| {
             let may_have_more = first_limit < page.limit && entries.rows.len() == first_limit as usize;
             if let Some(last) = entries.rows.last().filter(|_| may_have_more) {
-                unfinished.push((last.position.clone(), shard));
+                unfinished.push((last.position.clone(), index));
             }
             merger.add(entries);
-        })
-        .await?;
+        };
+        self.scatter(scope, &first_reads, options, merge).await?;
 
         // The shards that stopped earliest come first, because their entries may fill the page.
         unfinished.sort_by(|(a, _), (b, _)| merger.compare(a, b));
@@ -136,16 +116,19 @@ impl EntryReader {
                 return Ok(merger.finish());
             }
 
+            let resumed: Vec<_> = unfinished.drain(..unfinished.len().min(MAX_CONCURRENT_BATCHES)).collect();
             let mut next_reads = Vec::new();
-            for (position, shard) in unfinished.drain(..unfinished.len().min(MAX_CONCURRENT_SHARDS)) {
-                next_reads.push(ShardRead { resume_after: Some(position), ..shard });
+            for (position, index) in &resumed {
+                let (target, selected) = &shards[*index];
+                let query = list::page(selected, PageQuery { after: Some(position), ..*page });
+                next_reads.push(ShardQuery { target, query });
             }
 
-            for_each_shard(next_reads, read, |(_, mut entries)| {
+            let merge = |_, mut entries: ReservedRows<ListedEntry>| {
                 merger.remove_repeated(&mut entries.rows);
                 merger.add(entries);
-            })
-            .await?;
+            };
+            self.scatter(scope, &next_reads, options, merge).await?;
         }
     }
 
@@ -190,49 +173,28 @@ impl EntryReader {
         options: &ReadOptions,
     ) -> Result<u64, RequestError> {
         let shards = self.locate(scope, selected, options).await?;
-        let read = |(target, selected): (ShardTarget, SearchScope)| async move {
-            let selected = &selected;
-            self.read_shard(scope, &target, options, |target: ShardTarget| async move {
-                read::count(&target.pool, &target.table, selected, filter, options.deadline).await
-            })
-            .await
-        };
+
+        let mut queries = Vec::new();
+        for (target, selected) in &shards {
+            queries.push(ShardQuery { target, query: read::count(selected, filter) });
+        }
 
         let mut total = 0;
-        for_each_shard(shards, read, |count| total += count).await?;
+        let add = |_, counts: ReservedRows<EntryCount>| total += counts.rows.iter().map(|count| count.0).sum::<u64>();
+        self.scatter(scope, &queries, options, add).await?;
         Ok(total)
     }
 }
 
 /// Returns the number of entries to read first from each of `shard_count` shards, for a page of `limit`.
 fn first_read_limit(limit: u32, shard_count: usize) -> u32 {
-    if shard_count <= MAX_CONCURRENT_SHARDS {
+    if shard_count <= MAX_CONCURRENT_BATCHES {
         return limit;
     }
 
     // If the entries are spread at random, a shard rarely has more than this on the page.
     let even_share = limit.div_ceil(shard_count as u32);
     (2 * even_share + 2).min(limit)
-}
-
-/// Runs `read` for each shard, at most [`MAX_CONCURRENT_SHARDS`] at a time, and passes the results
-/// to `merge` as they arrive. The first error cancels the other reads.
-async fn for_each_shard<S, T, F: Future<Output = Result<T, RequestError>>>(
-    mut shards: Vec<S>,
-    read: impl Fn(S) -> F,
-    mut merge: impl FnMut(T),
-) -> Result<(), RequestError> {
-    let mut running = FuturesUnordered::new();
-    loop {
-        while running.len() < MAX_CONCURRENT_SHARDS
-            && let Some(shard) = shards.pop()
-        {
-            running.push(read(shard));
-        }
-
-        let Some(result) = running.next().await else { return Ok(()) };
-        merge(result?);
-    }
 }
 
 /// Returns the namespaces that a request selects, or `None` if it sets none of the four fields.

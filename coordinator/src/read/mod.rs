@@ -8,6 +8,7 @@ mod list;
 mod locate;
 mod namespaces;
 mod page_merger;
+mod scatter;
 
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::{FailoverWaiter, WaitPermit};

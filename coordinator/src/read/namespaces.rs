@@ -3,6 +3,7 @@
 //! The groups' namespace directories propose *candidates*: names with the shards that may hold them. Those
 //! shards confirm each name, because a directory also has names whose entries were deleted or have expired.
 
+use super::scatter::ShardQuery;
 use super::{EntryReader, ReadOptions};
 use crate::routing::directory::GroupLookup;
 use crate::routing::error::RequestError;
@@ -12,9 +13,10 @@ use crate::routing::scope::{CollectionScope, ShardTarget};
 use crate::traces;
 use atoll_core::routing::ShardRoute;
 use atoll_core::routing::grants::AccessScope;
+use atoll_postgres::pool::ReservedRows;
 use atoll_postgres::sql::list::PageCursor;
 use atoll_postgres::sql::namespace_directory::NameRange;
-use atoll_postgres::sql::read;
+use atoll_postgres::sql::read::{self, NamespaceCount};
 use atoll_proto::api::entry::NamespacePage;
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace, ShardId};
@@ -211,23 +213,17 @@ impl EntryReader {
             }
         }
 
-        let mut reads = Vec::new();
-        for (target, names) in by_shard.values() {
-            let read = move |target: ShardTarget| async move {
-                if with_counts {
-                    return read::count_by_namespace(&target.pool, &target.table, names, options.deadline).await;
-                }
-
-                let non_empty = read::filter_non_empty(&target.pool, &target.table, names, options.deadline).await?;
-                Ok(non_empty.into_iter().map(|name| (name, 0)).collect())
-            };
-            reads.push((target.pool.worker_id(), self.read_shard(scope, target, options, read)));
-        }
+        let query = if with_counts { read::count_by_namespace } else { read::filter_non_empty };
+        let queries: Vec<_> =
+            by_shard.values().map(|(target, names)| ShardQuery { target, query: query(names) }).collect();
 
         let mut counts = BTreeMap::new();
-        for (namespace, count) in try_join_all(limit_per_worker(reads)).await?.into_iter().flatten() {
-            *counts.entry(namespace).or_default() += count;
-        }
+        let add = |_, found: ReservedRows<NamespaceCount>| {
+            for NamespaceCount { namespace, entries } in found.rows {
+                *counts.entry(namespace).or_default() += entries;
+            }
+        };
+        self.scatter(scope, &queries, options, add).await?;
 
         Ok(counts)
     }

@@ -5,10 +5,12 @@
 
 use super::filter::{INSTANT_NANOS, push_condition, system_time};
 use super::knn::{SearchScope, push_scope};
-use super::read::{NOT_EXPIRED, query_decoded};
+use super::read::NOT_EXPIRED;
+use super::table_query::TableQuery;
 use super::{ShardTable, row};
+use crate::pool::ShardError;
+use crate::pool::session::ReadSettings;
 use crate::pool::statement::SqlBuilder;
-use crate::pool::{ReservedRows, ShardError, WorkerPool};
 use atoll_core::filter::{Comparison, Expr, Predicate, TimeField};
 use atoll_fairness::MemorySize;
 use atoll_proto::api::entry::{Entry, IncludeField};
@@ -16,7 +18,6 @@ use atoll_proto::internal::agent::TIME_INDEX_PREDICATE;
 use atoll_proto::types::limits;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
-use tokio::time::Instant;
 use tokio_postgres::Row;
 
 /// The parameters of one page of a list.
@@ -116,22 +117,17 @@ impl MemorySize for ListedEntry {
 
 /// Returns one page of the entries in `scope`. To bound the caller's memory, the page ends one
 /// entry after its values reach [`limits::MAX_PAGE_VALUE_BYTES`].
-pub async fn page(
-    pool: &WorkerPool,
-    table: &ShardTable,
-    scope: &SearchScope,
-    page: &PageQuery<'_>,
-    deadline: Instant,
-) -> Result<ReservedRows<ListedEntry>, ShardError> {
-    let decode = |row: &Row| {
-        let entry = row::entry(pool.worker(), table, page.include, row)?;
-        let value = sort_value(&page.order.field, &entry, row)
-            .map_err(|error| ShardError::from_postgres(pool.worker(), error))?;
+pub fn page<'a>(scope: &'a SearchScope, page: PageQuery<'a>) -> TableQuery<'a, ListedEntry> {
+    let statement = move |table: &ShardTable| page_statement(table, scope, &page);
+    let decode = move |worker: &str, table: &ShardTable, row: &Row| {
+        let entry = row::entry(worker, table, page.include, row)?;
+        let value =
+            sort_value(&page.order.field, &entry, row).map_err(|error| ShardError::from_postgres(worker, error))?;
         let position = PageCursor { value, namespace: entry.namespace.clone(), key: entry.key.clone() };
         Ok(ListedEntry { position, entry })
     };
 
-    query_decoded(pool, table, &page_statement(table, scope, page), deadline, decode).await
+    TableQuery { statement: Box::new(statement), settings: ReadSettings::with_deadline, decode: Box::new(decode) }
 }
 
 fn page_statement(table: &ShardTable, scope: &SearchScope, page: &PageQuery<'_>) -> SqlBuilder {

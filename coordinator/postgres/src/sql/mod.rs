@@ -20,6 +20,7 @@ mod row;
 pub mod sample;
 pub mod shard_table;
 pub mod snapshot;
+pub mod table_query;
 #[cfg(test)]
 mod testing;
 pub mod update;

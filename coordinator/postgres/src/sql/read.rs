@@ -3,6 +3,7 @@
 use super::filter::{push_condition, push_condition_for_path};
 use super::knn::{SearchScope, push_scope};
 use super::namespace_directory::NameRange;
+use super::table_query::TableQuery;
 use super::wal_position::{LsnTracking, ReadOutput};
 use super::{row, wal_position};
 use crate::pool::pipeline;
@@ -103,27 +104,34 @@ pub(super) fn by_id_sql(table: &ShardTable, namespace: &str, key: &str) -> Strin
     )
 }
 
-/// Counts the matching entries in `scope`.
-pub async fn count(
-    pool: &WorkerPool,
-    table: &ShardTable,
-    scope: &SearchScope,
-    filter: Option<&Expr>,
-    deadline: Instant,
-) -> Result<u64, ShardError> {
-    let mut sql = SqlBuilder::new("select count(*) from ");
-    push_scope(sql.push(&table.quoted()).push(" where ").push(NOT_EXPIRED).push(" and "), scope);
-    if let Some(filter) = filter {
-        sql.push(" and ");
-        push_condition(&mut sql, filter);
-    }
+/// A number of entries.
+#[derive(Debug, Clone, Copy)]
+pub struct EntryCount(pub u64);
 
-    let rows = query(pool, table, &sql, deadline).await?;
-    let count: i64 = match rows.first() {
-        Some(row) => row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))?,
-        None => 0,
+impl MemorySize for EntryCount {
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>()
+    }
+}
+
+/// Counts the matching entries in `scope`, in one row.
+pub fn count<'a>(scope: &'a SearchScope, filter: Option<&'a Expr>) -> TableQuery<'a, EntryCount> {
+    let statement = move |table: &ShardTable| {
+        let mut sql = SqlBuilder::new("select count(*) from ");
+        push_scope(sql.push(&table.quoted()).push(" where ").push(NOT_EXPIRED).push(" and "), scope);
+        if let Some(filter) = filter {
+            sql.push(" and ");
+            push_condition(&mut sql, filter);
+        }
+        sql
     };
-    Ok(count.unsigned_abs())
+
+    let decode = |worker: &str, _: &ShardTable, row: &Row| {
+        let count: i64 = row.try_get(0).map_err(|error| ShardError::from_postgres(worker, error))?;
+        Ok(EntryCount(count.unsigned_abs()))
+    };
+
+    TableQuery { statement: Box::new(statement), settings: ReadSettings::with_deadline, decode: Box::new(decode) }
 }
 
 /// Returns the IDs of at most `limit` matching entries of a namespace, in key order.
@@ -178,44 +186,54 @@ pub async fn list_namespaces(
     Ok(query_decoded(pool, table, &sql, deadline, name).await?.hold_until_response())
 }
 
-/// Returns those of `namespaces` that have an entry in this table, in no particular order.
-pub async fn filter_non_empty(
-    pool: &WorkerPool,
-    table: &ShardTable,
-    namespaces: &[String],
-    deadline: Instant,
-) -> Result<Vec<String>, ShardError> {
-    let text = format!(
-        "select name from unnest($1::text[]) as name, \
-         lateral (select from {} where namespace = name and {NOT_EXPIRED} limit 1) as found",
-        table.quoted()
-    );
-    let statement = BoundStatement { text: &text, params: vec![&namespaces] };
-    let rows = pipeline::read(pool, table.read_access(), &get_settings(deadline), statement, deadline).await?;
-
-    rows.iter().map(|row| row.try_get(0).map_err(|error| ShardError::from_postgres(pool.worker(), error))).collect()
+/// A namespace that has entries in a table.
+#[derive(Debug, Clone)]
+pub struct NamespaceCount {
+    pub namespace: String,
+    pub entries: u64,
 }
 
-/// Returns the number of entries in each of `namespaces` that has any in this table.
-pub async fn count_by_namespace(
-    pool: &WorkerPool,
-    table: &ShardTable,
-    namespaces: &[String],
-    deadline: Instant,
-) -> Result<Vec<(String, u64)>, ShardError> {
-    let mut sql = SqlBuilder::new("select namespace, count(*) from ");
-    sql.push(&table.quoted()).push(" where ").push(NOT_EXPIRED);
-    sql.push(" and namespace = any(").bind(namespaces.to_vec()).push(") group by namespace");
+impl MemorySize for NamespaceCount {
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.namespace.len()
+    }
+}
 
-    let rows = query(pool, table, &sql, deadline).await?;
-    let decode = |row: &Row| -> Result<(String, u64), tokio_postgres::Error> {
-        Ok((row.try_get(0)?, row.try_get::<_, i64>(1)?.unsigned_abs()))
+/// Returns those of `namespaces` that have an entry, in no particular order. Each count is 0.
+pub fn filter_non_empty(namespaces: &[String]) -> TableQuery<'_, NamespaceCount> {
+    let statement = |table: &ShardTable| {
+        let mut sql = SqlBuilder::new("select name, 0::int8 from unnest(");
+        sql.bind(namespaces.to_vec()).push("::text[]) as name, lateral (select from ").push(&table.quoted());
+        sql.push(" where namespace = name and ").push(NOT_EXPIRED).push(" limit 1) as found");
+        sql
     };
-    rows.iter().map(|row| decode(row).map_err(|error| ShardError::from_postgres(pool.worker(), error))).collect()
+
+    TableQuery { statement: Box::new(statement), settings: get_settings, decode: Box::new(decode_namespace_count) }
+}
+
+/// Counts the entries in each of `namespaces` that has any.
+pub fn count_by_namespace(namespaces: &[String]) -> TableQuery<'_, NamespaceCount> {
+    let statement = |table: &ShardTable| {
+        let mut sql = SqlBuilder::new("select namespace, count(*) from ");
+        sql.push(&table.quoted()).push(" where ").push(NOT_EXPIRED);
+        sql.push(" and namespace = any(").bind(namespaces.to_vec()).push(") group by namespace");
+        sql
+    };
+
+    let decode = Box::new(decode_namespace_count);
+    TableQuery { statement: Box::new(statement), settings: ReadSettings::with_deadline, decode }
+}
+
+fn decode_namespace_count(worker: &str, _: &ShardTable, row: &Row) -> Result<NamespaceCount, ShardError> {
+    let invalid = |error| ShardError::from_postgres(worker, error);
+    let namespace = row.try_get(0).map_err(invalid)?;
+    let entries: i64 = row.try_get(1).map_err(invalid)?;
+
+    Ok(NamespaceCount { namespace, entries: entries.unsigned_abs() })
 }
 
 /// Runs a read whose size depends on stored data, and decodes its rows as they arrive.
-pub(super) async fn query_decoded<T: MemorySize>(
+async fn query_decoded<T: MemorySize>(
     pool: &WorkerPool,
     table: &ShardTable,
     sql: &SqlBuilder,
