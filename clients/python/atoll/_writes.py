@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal
+from urllib.parse import urlencode
 
 from . import _wire as wire
 from ._batches import Progress, encode_entries, progress_reporter, split
@@ -206,17 +207,20 @@ class CollectionOperations(ReadOperations):
     ) -> Operation[int]:
         """Repeats a delete until it is complete."""
         write_key, deleted, is_complete = key_or_new(key), 0, False
+        query = ""
         with progress_reporter(progress, None) as report:
             while not is_complete:
                 try:
                     body = yield from self._session.request(
-                        method, target, request, write_key=write_key
+                        method, target + query, request, write_key=write_key
                     )
                     is_complete = True
                 except AtollError as error:
                     if error.code != DELETE_INCOMPLETE:
                         raise
                     body = error.problem
+                    if "resume_after" in body:
+                        query = "?" + urlencode({"resume_after": body["resume_after"]})
                 deleted += int(body["deleted"])
                 report(int(body["deleted"]))
         return deleted

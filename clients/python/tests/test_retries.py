@@ -73,6 +73,18 @@ def test_incomplete_delete_continues_without_using_up_retries(
     assert reported == [1000, 1000, 1000, 1]
 
 
+def test_incomplete_delete_by_filter_resumes_after_the_reported_key(
+    connect: Connect, proxy: Proxy, shared_collection: str, namespace: str
+) -> None:
+    notes = connect(proxy.url, retries=0).collection(shared_collection)
+    for key in ("a &", "a &b"):
+        notes.put(namespace, key, vector=None, tags=["old"])
+    incomplete = {**problem(504, "delete-incomplete"), "deleted": 0, "resume_after": "a &"}
+    proxy.faults.append(lambda _: httpx.Response(504, json=incomplete))
+    assert notes.delete_where(namespace, {"must": [{"field": "tags", "any": ["old"]}]}) == 1
+    assert notes.get(namespace, "a &") is not None
+
+
 def test_unknown_outcome_is_resolved_with_its_key(
     connect: Connect, proxy: Proxy, shared_collection: str, namespace: str
 ) -> None:

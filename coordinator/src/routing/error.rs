@@ -118,6 +118,8 @@ pub enum RequestError {
     #[error("the delete stopped after {deleted} entries")]
     DeleteIncomplete {
         deleted: u64,
+        /// The key up to which a delete by filter is complete.
+        resume_after: Option<String>,
         /// The failure of a batch, for the log. `None` if the deadline was too near for another batch.
         #[source]
         cause: Option<Box<RequestError>>,
@@ -274,9 +276,14 @@ impl RequestError {
                 );
                 partial_write_problem(detail, failures)
             }
-            RequestError::DeleteIncomplete { deleted, .. } => {
-                let detail = format!("{self}, which stay deleted; send the same request again until it succeeds");
-                Problem { deleted: Some(*deleted), ..Problem::new(ProblemCode::DeleteIncomplete, detail) }
+            RequestError::DeleteIncomplete { deleted, resume_after, .. } => {
+                let mut detail = format!("{self}, which stay deleted; send the same request again until it succeeds");
+                if resume_after.is_some() {
+                    detail.push_str(", each time with the latest resume_after as a query parameter");
+                }
+
+                let problem = Problem::new(ProblemCode::DeleteIncomplete, detail);
+                Problem { deleted: Some(*deleted), resume_after: resume_after.clone(), ..problem }
             }
             RequestError::OutcomeUnknown { .. } => Problem::new(
                 ProblemCode::WriteOutcomeUnknown,

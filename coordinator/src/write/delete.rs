@@ -24,7 +24,7 @@ use atoll_postgres::sql::matching_keys::KeySelection;
 use atoll_proto::api::entry::{DeleteEntriesRequest, EntryId};
 use atoll_proto::types::limits;
 use atoll_proto::types::shard_map::KEY_BUCKETS;
-use atoll_proto::{CollectionName, Namespace};
+use atoll_proto::{CollectionName, EntryKey, Namespace};
 use std::sync::Arc;
 
 impl Writer {
@@ -37,11 +37,27 @@ impl Writer {
         &self,
         collection: &CollectionName,
         request: DeleteEntriesRequest,
+        resume_after: Option<&str>,
         options: &WriteOptions,
     ) -> Result<u64, RequestError> {
         let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         let namespaces = request.ids.iter().flatten().map(|id| &id.namespace).chain(&request.namespace);
         scope.authorize_namespaces(namespaces)?;
+
+        if let Some(key) = resume_after {
+            if request.ids.is_some() || request.limit.is_some() {
+                return Err(RequestError::invalid(
+                    "",
+                    "resume_after applies only to a delete by filter without a limit",
+                ));
+            }
+            if !key.is_empty() && EntryKey::parse(key).is_err() {
+                return Err(RequestError::invalid(
+                    "",
+                    "resume_after must be the value from the last delete-incomplete",
+                ));
+            }
+        }
 
         match request {
             DeleteEntriesRequest { ids: Some(ids), namespace: None, filter: None, limit: None } => {
@@ -70,7 +86,10 @@ impl Writer {
 
                 match limit {
                     Some(limit) => self.delete_matching(&mut scope, &namespace, &filter, limit, options).await,
-                    None => BatchedDelete::new(self, &scope, &namespace, Some(&filter), options).run().await,
+                    None => {
+                        let delete = BatchedDelete::new(self, &scope, &namespace, Some(&filter), options);
+                        delete.resume_after(resume_after).run().await
+                    }
                 }
             }
             DeleteEntriesRequest { .. } => {

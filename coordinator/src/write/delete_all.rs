@@ -4,6 +4,9 @@
 //! A batch is a write of its own: it follows moves and failovers, invalidates cached results, and
 //! releases its connection and its locks. A request that stops early keeps its batches and fails with
 //! `delete-incomplete`. The same request then continues with the remaining entries.
+//!
+//! A delete by filter also returns the key that all of its shards have reached. The next request starts
+//! there, so that it does not examine the entries that stay again.
 
 use super::backpressure::throttle_batch;
 use super::parts::{Part, PartOutcome, PartResult, WriteItems, total_count};
@@ -33,6 +36,8 @@ pub(super) struct BatchedDelete<'a> {
     scope: &'a CollectionScope,
     namespace: &'a Namespace,
     filter: Option<&'a Expr>,
+    /// The key that earlier requests have reached.
+    resume_after: Option<&'a str>,
     options: &'a WriteOptions,
     /// The entries that were deleted from shards which resharding then replaced. The next part to start
     /// adds them to its own count.
@@ -61,14 +66,19 @@ impl<'a> BatchedDelete<'a> {
         filter: Option<&'a Expr>,
         options: &'a WriteOptions,
     ) -> Self {
-        Self { writer, scope, namespace, filter, options, carried: AtomicU64::new(0) }
+        Self { writer, scope, namespace, filter, resume_after: None, options, carried: AtomicU64::new(0) }
+    }
+
+    /// Skips the keys up to and including `key`.
+    pub(super) fn resume_after(self, key: Option<&'a str>) -> Self {
+        Self { resume_after: key, ..self }
     }
 
     /// Deletes from all of the namespace's shards concurrently, and returns the number of deleted entries.
     ///
     /// # Errors
     ///
-    /// Returns `DeleteIncomplete` if a shard has deleted some of its entries, but not all.
+    /// Returns `DeleteIncomplete` if the delete has made progress, but has not finished.
     pub(super) async fn run(&self) -> Result<u64, RequestError> {
         let router = self.writer.shards.route(self.scope, WriteItems::Namespace(self.namespace))?;
         self.writer.shards.check_quorum(router.pending())?;
@@ -76,7 +86,7 @@ impl<'a> BatchedDelete<'a> {
         let parts = router.run(|part: Part| self.delete_part(part)).await?;
 
         let has_idempotency_key = self.options.idempotency.is_some();
-        total_deleted(parts, has_idempotency_key)
+        total_deleted(parts, self.resume_after, has_idempotency_key)
     }
 
     async fn delete_part(&self, part: Part) -> Result<PartOutcome<u64>, RequestError> {
@@ -85,9 +95,8 @@ impl<'a> BatchedDelete<'a> {
 
         loop {
             let started = Instant::now();
-            let deleted = progress.deleted;
-            if deleted > 0 && started + slowest_batch * BATCH_TIME_MARGIN >= self.options.deadline {
-                return Err(RequestError::DeleteIncomplete { deleted, cause: None });
+            if progress.cursor.is_some() && started + slowest_batch * BATCH_TIME_MARGIN >= self.options.deadline {
+                return Err(self.incomplete(progress, None));
             }
 
             match Box::pin(self.delete_batch(&part, &mut progress)).await {
@@ -100,13 +109,20 @@ impl<'a> BatchedDelete<'a> {
                     return Ok(PartOutcome::Resharded);
                 }
                 Ok(Some(finished @ PartOutcome::Finished(_))) => return Ok(finished),
-                Err(error) if progress.deleted > 0 && error.to_problem().retryable => {
-                    let cause = Some(Box::new(error));
-                    return Err(RequestError::DeleteIncomplete { deleted: progress.deleted, cause });
+                Err(error) if (progress.deleted > 0 || progress.cursor.is_some()) && error.to_problem().retryable => {
+                    return Err(self.incomplete(progress, Some(error)));
                 }
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    fn incomplete(&self, progress: PartProgress, cause: Option<RequestError>) -> RequestError {
+        let reached = progress.cursor.map(|cursor| cursor.key).or_else(|| self.resume_after.map(str::to_owned));
+        // Without a filter, no entry stays that a repeated request would have to skip.
+        let resume_after = reached.filter(|_| self.filter.is_some());
+
+        RequestError::DeleteIncomplete { deleted: progress.deleted, resume_after, cause: cause.map(Box::new) }
     }
 
     /// Deletes the part's next batch. Returns `None` if the part needs another one.
@@ -116,10 +132,10 @@ impl<'a> BatchedDelete<'a> {
         progress: &mut PartProgress,
     ) -> Result<Option<PartOutcome<u64>>, RequestError> {
         let Writer { routing_watch, agents, capacity, references, shards, .. } = self.writer;
-        let Self { namespace, filter, options, .. } = *self;
+        let Self { namespace, filter, resume_after, options, .. } = *self;
         let deadline = options.deadline;
 
-        if progress.cursor.is_some() {
+        if progress.deleted > 0 {
             // Searches waste candidates on the deleted rows that an index still has.
             let target = shards.refresh_target(part.target.clone());
             throttle_batch(agents, self.scope, &target, DELETE_BATCH_ENTRIES, deadline).await;
@@ -138,6 +154,7 @@ impl<'a> BatchedDelete<'a> {
         let write = |target: ShardTarget| async move {
             let primary = (target.route.group, target.route.group_generation);
             let after = cursor.filter(|cursor| cursor.primary == primary).map(|cursor| cursor.key.as_str());
+            let after = after.or(resume_after);
             let selection = DeleteBatch { namespace, filter, buckets, after, deleted_before };
             let idempotency = capacity.idempotent_delete(&target, &part.units, options);
 
@@ -194,45 +211,82 @@ impl<'a> BatchedDelete<'a> {
 /// Adds up the parts' counts, and fails with `DeleteIncomplete` if any part did.
 ///
 /// That error omits the counts that a retry will replay, so a client can add up all of its responses.
-fn total_deleted(parts: Vec<PartResult<u64>>, has_idempotency_key: bool) -> Result<u64, RequestError> {
+/// Clients repeat it without a limit, so a request that has made no progress gets another error.
+/// `started_after` is the key at which the request has resumed.
+fn total_deleted(
+    parts: Vec<PartResult<u64>>,
+    started_after: Option<&str>,
+    has_idempotency_key: bool,
+) -> Result<u64, RequestError> {
     let is_incomplete = |part: &PartResult<u64>| matches!(part.values, Err(RequestError::DeleteIncomplete { .. }));
     if !parts.iter().any(is_incomplete) {
         return total_count(parts, "delete");
     }
 
     let mut total = 0;
+    let mut reached_keys = Vec::new();
     let mut first_cause = None;
     for part in parts {
         match part.values {
             Ok(_) if has_idempotency_key => {}
             Ok(counts) => total += counts.iter().sum::<u64>(),
-            Err(RequestError::DeleteIncomplete { deleted, cause }) => {
+            Err(RequestError::DeleteIncomplete { deleted, resume_after, cause }) => {
                 total += deleted;
+                reached_keys.push(resume_after);
                 first_cause = first_cause.or(cause);
             }
             // The retry reports this error if it persists.
-            Err(error) => first_cause = first_cause.or(Some(Box::new(error))),
+            Err(error) => {
+                reached_keys.push(started_after.map(str::to_owned));
+                first_cause = first_cause.or(Some(Box::new(error)));
+            }
         }
     }
 
-    Err(RequestError::DeleteIncomplete { deleted: total, cause: first_cause })
+    let resume_after = reached_keys.into_iter().min().flatten();
+    if total == 0 && resume_after.as_deref() <= started_after {
+        return Err(first_cause.map_or(RequestError::DeadlineExceeded, |cause| *cause));
+    }
+
+    Err(RequestError::DeleteIncomplete { deleted: total, resume_after, cause: first_cause })
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use atoll_proto::api::problem::{Problem, ProblemCode};
+
+    fn incomplete(deleted: u64, key: &str) -> Result<Vec<u64>, RequestError> {
+        Err(RequestError::DeleteIncomplete { deleted, resume_after: Some(key.to_owned()), cause: None })
+    }
+
+    /// Returns the problem of a request that has resumed after the key `b`.
+    fn problem(results: Vec<Result<Vec<u64>, RequestError>>, has_idempotency_key: bool) -> Problem {
+        let parts = results.into_iter().map(|values| PartResult { units: Vec::new().into(), values });
+        total_deleted(parts.collect(), Some("b"), has_idempotency_key).unwrap_err().to_problem()
+    }
 
     #[test]
     fn incomplete_delete_omits_the_counts_that_a_retry_replays() {
-        let reported = |has_idempotency_key| {
-            let incomplete = RequestError::DeleteIncomplete { deleted: 1_000, cause: None };
-            let results = [Ok(vec![7]), Err(incomplete), Err(RequestError::DeadlineExceeded)];
-            let parts = results.map(|values| PartResult { units: Vec::new().into(), values });
-            total_deleted(parts.into(), has_idempotency_key).unwrap_err().to_problem().deleted
-        };
+        let results = || vec![Ok(vec![7]), incomplete(1_000, "x"), Err(RequestError::DeadlineExceeded)];
 
-        assert_eq!(reported(true), Some(1_000));
-        assert_eq!(reported(false), Some(1_007));
+        assert_eq!(problem(results(), true).deleted, Some(1_000));
+        assert_eq!(problem(results(), false).deleted, Some(1_007));
+    }
+
+    #[test]
+    fn delete_resumes_at_its_slowest_shard() {
+        let results = vec![Ok(vec![0]), incomplete(0, "x"), incomplete(0, "f")];
+        assert_eq!(problem(results, false).resume_after.as_deref(), Some("f"));
+
+        let results = vec![incomplete(5, "x"), Err(RequestError::DeadlineExceeded)];
+        assert_eq!(problem(results, false).resume_after.as_deref(), Some("b"));
+    }
+
+    #[test]
+    fn request_without_progress_is_not_reported_as_incomplete() {
+        let results = vec![incomplete(0, "x"), Err(RequestError::DeadlineExceeded)];
+        assert_eq!(problem(results, false).code, ProblemCode::DeadlineExceeded);
     }
 }

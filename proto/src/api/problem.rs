@@ -180,6 +180,10 @@ pub struct Problem {
     /// counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted: Option<u64>,
+    /// Present only with `delete-incomplete`: the value for the next request's query parameter
+    /// `resume_after`. It is a key up to which the delete is complete, or empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resume_after: Option<String>,
 }
 
 /// A validation error in one request field.
@@ -266,6 +270,7 @@ impl Problem {
             errors: Vec::new(),
             failures: Vec::new(),
             deleted: None,
+            resume_after: None,
         }
     }
 

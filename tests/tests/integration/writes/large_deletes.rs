@@ -78,6 +78,41 @@ async fn cli_repeats_a_delete_while_other_requests_see_its_batches() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delete_by_filter_resumes_after_the_entries_that_stay() {
+    const PATH: &str = "/v1/collections/c/entries/delete";
+
+    let cluster = start_filled(ClusterOptions::new("delete_resumed").shards(1), json!({"dimensions": 2})).await;
+    let client = cluster.client();
+    let body = json!({"namespace": "big", "filter": {"must": [{"field": "key", "in": ["02500", "03400"]}]}});
+    let delete = async |query: &str, timeout_ms: &str| {
+        let request = client.request(Method::POST, &format!("{PATH}{query}")).json(&body);
+        request.header("idempotency-key", "k").header("x-timeout-ms", timeout_ms).send().await
+    };
+
+    // The lock makes the search of the whole namespace time out, and then the third batch.
+    let lock = SqlSession::open(&cluster.layout().workers[0].owner_dsn()).await;
+    lock.run("set idle_in_transaction_session_timeout = 0").await;
+    lock.run("begin; select from s0000_g1.c where key = '02500' for update").await;
+    let problem = delete("", "4000").await.expect_problem(504, "delete-incomplete");
+    assert_eq!(problem["deleted"], 0);
+    assert!(["", "01999"].contains(&problem["resume_after"].as_str().unwrap()), "{problem}");
+
+    let problem = delete("?resume_after=", "3000").await.expect_problem(504, "delete-incomplete");
+    assert_eq!(problem["resume_after"], "01999");
+    delete("?resume_after=01999", "1000").await.expect_problem(504, "deadline-exceeded");
+
+    lock.run("commit").await;
+    assert_eq!(delete("?resume_after=02500", "60000").await.expect(200).json()["deleted"], 1);
+    client.get(&entry_path("c", "big", "02500")).await.expect(200);
+
+    let limited = json!({"namespace": "big", "filter": body["filter"], "limit": 1});
+    client.post(&format!("{PATH}?resume_after=a"), &limited).await.expect_problem(422, "validation-failed");
+    client.post(&format!("{PATH}?dry_run=true"), &body).await.expect_problem(422, "validation-failed");
+    client.post(&format!("{PATH}?resume_after=%00"), &body).await.expect_problem(422, "validation-failed");
+    cluster.finish(&[INCOMPLETE_LOG, r#""code":"deadline-exceeded""#]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_read_each_row_once() {
     const ROWS: u64 = 60_000;
 

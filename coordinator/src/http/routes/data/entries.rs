@@ -3,7 +3,7 @@
 use crate::http::extract::json::{Json, JsonBody};
 use crate::http::extract::request_options::{EntryWriteOptions, RequestOptions, if_none_match_contains};
 use crate::http::extract::session_token;
-use crate::http::extract::uri::{EntryPath, PathParams};
+use crate::http::extract::uri::{EntryPath, PathParams, QueryParams};
 use crate::http::problem::ApiResult;
 use crate::http::response_body::read_response;
 use crate::http::state::AppState;
@@ -19,6 +19,7 @@ use atoll_proto::{CollectionName, ETag, EntryKey, Namespace};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
 use std::time::{Duration, Instant};
 
 /// The default timeout of a delete that has no limit on its entries.
@@ -155,16 +156,26 @@ pub(crate) async fn update_many(
     Ok(with_session_token(&options, Json(UpdateResponse { updated })))
 }
 
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct DeleteQuery {
+    /// The `resume_after` of the previous request's `delete-incomplete`.
+    resume_after: Option<String>,
+}
+
 /// Delete entries by ID, or by a filter within a namespace.
 ///
 /// A filter without a `limit` deletes in batches. After `delete-incomplete`, send the same request
-/// again.
-#[utoipa::path(post, path = "/v1/collections/{c}/entries/delete", tag = "entries", params(("c" = CollectionName, Path)),
+/// again with the problem's `resume_after`.
+#[utoipa::path(post, path = "/v1/collections/{c}/entries/delete", tag = "entries",
+    params(("c" = CollectionName, Path), DeleteQuery),
     request_body = DeleteEntriesRequest,
     responses((status = 200, description = "The number of deleted entries", body = DeleteResponse)))]
 pub(crate) async fn delete_many(
     State(app): State<AppState>,
     PathParams(collection): PathParams<CollectionName>,
+    QueryParams(query): QueryParams<DeleteQuery>,
     options: RequestOptions,
     body: JsonBody<DeleteEntriesRequest>,
 ) -> ApiResult<Response> {
@@ -172,7 +183,7 @@ pub(crate) async fn delete_many(
     let deadline = if is_unlimited { options.deadline_or(UNLIMITED_DELETE_TIMEOUT) } else { options.deadline };
     let options = WriteOptions { deadline, ..options.into_write_options(&body.raw) };
 
-    let deleted = app.writer.delete_entries(&collection, body.value, &options).await?;
+    let deleted = app.writer.delete_entries(&collection, body.value, query.resume_after.as_deref(), &options).await?;
     Ok(with_session_token(&options, Json(DeleteResponse { deleted })))
 }
 
