@@ -10,7 +10,7 @@ use atoll_proto::api::collection::{
 use atoll_proto::api::entry::{
     DeleteResponse, Entry, EntryBody, EntryList, GetEntriesRequest, WriteBatchRequest, WriteResponse,
 };
-use atoll_proto::api::moves::{MoveInfo, NewShardRequest, SpreadRequest};
+use atoll_proto::api::moves::{CompactRequest, MoveInfo, NewShardRequest, SpreadRequest};
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::api::search::{SearchRequest, SearchResponse};
 use atoll_proto::api::update::{UpdateEntriesRequest, UpdateResponse};
@@ -192,6 +192,11 @@ impl Client {
     /// check the cluster's jobs before a retry, which could split the shard again.
     pub async fn split_shard(&self, shard: ShardId, request: &NewShardRequest) -> Result<MoveInfo, Error> {
         self.post(&format!("/v1/admin/shards/{shard}/split"), request).await?.json()
+    }
+
+    /// Starts compacting a shard, and returns the job.
+    pub async fn compact_shard(&self, shard: ShardId, request: &CompactRequest) -> Result<MoveInfo, Error> {
+        self.post(&format!("/v1/admin/shards/{shard}/compact"), request).await?.json()
     }
 
     /// Starts a job that gives a namespace a shard of its own.

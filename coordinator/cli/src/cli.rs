@@ -117,7 +117,7 @@ pub(crate) enum Command {
     Backup(data::backup::BackupArgs),
     /// Restore entries from a backup.
     Restore(data::restore::RestoreArgs),
-    /// List and split shards, and move them between groups.
+    /// List, split and compact shards, and move them between groups.
     #[command(subcommand)]
     Shard(admin::topology::ShardCommand),
     /// List, show and cancel shard moves and resharding jobs.

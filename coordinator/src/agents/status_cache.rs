@@ -263,6 +263,19 @@ impl AgentStatusCache {
         Some(size)
     }
 
+    /// Returns the estimated size of a shard after a rewrite, or `None` until all collections have been counted.
+    pub fn compacted_size(&self, catalog: &Catalog, shard: ShardId) -> Option<ShardSize> {
+        let round = self.round();
+        let table_size = |collection: &CollectionName| {
+            let table = round.tables.get(&(Some(shard), collection.clone()))?;
+            Some((table.rows, table.bytes.saturating_sub(table.reclaimable_bytes)))
+        };
+
+        let mut size = catalog.shard_size(table_size)?;
+        size.bytes += self.idempotency_bytes(catalog, shard).unwrap_or(0);
+        Some(size)
+    }
+
     /// Returns the size of a shard's idempotency records, or `None` until its primary has measured them.
     fn idempotency_bytes(&self, catalog: &Catalog, shard: ShardId) -> Option<u64> {
         let placement = catalog.placements.get(&shard)?;

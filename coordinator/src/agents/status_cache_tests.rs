@@ -38,6 +38,7 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
         rows,
         bytes: 1,
         vector_index_bytes: 0,
+        reclaimable_bytes: 0,
         hnsw_ready: false,
         large_namespaces: vec![NamespaceRows { namespace: "large".to_owned(), rows }].into(),
     });
@@ -155,6 +156,7 @@ async fn small_namespaces_are_bounded_by_remaining_rows() {
         rows: 10_000,
         bytes: 1,
         vector_index_bytes: 0,
+        reclaimable_bytes: 0,
         hnsw_ready: false,
         large_namespaces: vec![
             NamespaceRows { namespace: "large".to_owned(), rows: 5_000 },

@@ -12,7 +12,7 @@ use atoll_core::catalog::{Catalog, Group, Worker};
 use atoll_core::diagnostics::reachability::find_partitions;
 use atoll_core::diagnostics::{
     ArchiveHealth, ClusterHealth, CoordinatorPartition, GroupHealth, HotNamespace, MemberHealth, MoveHealth,
-    MoveObservation, RequestCounter, StaleCopy, StallTracker, WorkerHealth, WorkerIndexes, diagnose,
+    MoveObservation, RequestCounter, ShardSpace, StaleCopy, StallTracker, WorkerHealth, WorkerIndexes, diagnose,
 };
 use atoll_core::moves::MoveSide;
 use atoll_core::rebalance::suggest_for_size;
@@ -233,9 +233,22 @@ impl Diagnostics {
             coordinator_disk: self.disk_space(),
             shared_cache_failure: self.shared_cache.as_ref().and_then(SharedCache::failure),
             shard_rows: shared_shards.filter_map(row_count).collect(),
+            shard_space: self.shard_space(catalog),
             oversized_shards: self.oversized_shards(catalog),
             hot_namespace,
         }
+    }
+
+    /// Returns the sizes of the counted shards that no job is rewriting.
+    fn shard_space(&self, catalog: &Catalog) -> Vec<ShardSpace> {
+        let measure = |shard: &ShardId| {
+            let bytes = self.status_cache.shard_size(catalog, *shard)?.bytes;
+            let compacted_bytes = self.status_cache.compacted_size(catalog, *shard)?.bytes;
+            Some(ShardSpace { shard: *shard, bytes, compacted_bytes })
+        };
+
+        let idle = catalog.placements.keys().filter(|shard| catalog.active_move(**shard).is_none());
+        idle.filter_map(measure).collect()
     }
 
     /// Returns the space on the catalog's file system, or `None` if it cannot be read.

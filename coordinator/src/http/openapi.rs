@@ -70,6 +70,7 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(moves::show))
         .routes(routes!(moves::cancel))
         .routes(routes!(reshard::split))
+        .routes(routes!(reshard::compact))
         .routes(routes!(reshard::isolate))
         .routes(routes!(reshard::spread))
         .routes(routes!(index_builds::builds))

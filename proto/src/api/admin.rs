@@ -247,6 +247,8 @@ pub struct ShardInfo {
     pub rows: Option<u64>,
     /// The size of the shard's tables and idempotency records, in bytes. Null until every table has been counted.
     pub bytes: Option<u64>,
+    /// The estimated part of `bytes` that a compaction would free. Null until every table has been counted.
+    pub reclaimable_bytes: Option<u64>,
     /// The ID of the shard's move or resharding job in progress, if any.
     #[serde(rename = "move")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]

@@ -150,6 +150,8 @@ pub enum FindingCode {
     RecallBelowTarget,
     /// One shard is much larger than the others.
     ShardSkew,
+    /// A compaction would shrink a shard to less than a quarter of its size.
+    ShardBloated,
     /// One namespace makes its shard larger than the rebalance policy's `max_shard_bytes`.
     NamespaceOversized,
     /// One of many namespaces receives most of a high request rate.

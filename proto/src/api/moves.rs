@@ -26,6 +26,8 @@ pub enum MoveKind {
     Spread,
     /// Returns an isolated or spread namespace to the shard that it hashes to.
     Merge,
+    /// Rewrites a shard on its own group, which returns its unused disk space.
+    Compact,
 }
 
 impl fmt::Display for MoveKind {
@@ -36,6 +38,7 @@ impl fmt::Display for MoveKind {
             Self::Isolate => "isolate",
             Self::Spread => "spread",
             Self::Merge => "merge",
+            Self::Compact => "compact",
         })
     }
 }
@@ -177,6 +180,16 @@ pub struct SpreadRequest {
     pub max_write_pause_ms: u32,
 }
 
+/// Optional body of `POST /v1/admin/shards/{shard}/compact`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CompactRequest {
+    /// The longest that the cutover may pause writes, in milliseconds: 50 to 4000, default 500.
+    #[serde(default = "default_max_write_pause_ms")]
+    pub max_write_pause_ms: u32,
+}
+
 fn default_max_write_pause_ms() -> u32 {
     DEFAULT_MAX_WRITE_PAUSE_MS
 }
@@ -188,7 +201,7 @@ pub struct MoveInfo {
     /// The move's ID.
     pub id: MoveId,
     pub kind: MoveKind,
-    /// The namespace whose shards change. Null for a move, and for a split of a shared shard.
+    /// The namespace whose shards change. Null for a move, a compaction, and a split of a shared shard.
     pub namespace: Option<Namespace>,
     /// The shard being moved, or the first of `sources`.
     pub shard: ShardId,

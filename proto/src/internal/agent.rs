@@ -374,6 +374,9 @@ pub struct TableStats {
     /// The size of the table, including TOAST and indexes.
     pub bytes: u64,
     pub vector_index_bytes: u64,
+    /// The estimated part of `bytes` that a rewrite of the table would free.
+    #[serde(default)]
+    pub reclaimable_bytes: u64,
     /// Up to 1,000 namespaces with at least [`LARGE_NAMESPACE_ROWS`] rows, largest first. For a
     /// table above 1,000,000 rows the list comes from PostgreSQL's statistics and can miss a large
     /// namespace.

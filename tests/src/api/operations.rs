@@ -128,6 +128,7 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("delete", "/v1/admin/groups/{group}", Admin, No, no_body),
     op("get", "/v1/admin/shards", Admin, No, no_body),
     op("post", "/v1/admin/shards/{shard}/split", Admin, No, no_body),
+    op("post", "/v1/admin/shards/{shard}/compact", Admin, No, no_body),
     // An empty body would start a job.
     op("post", "/v1/admin/namespaces/{ns}/isolate", Admin, No, |_| json!({"to": "nothing"})),
     op("post", "/v1/admin/namespaces/{ns}/spread", Admin, No, no_body),

@@ -51,6 +51,11 @@ impl ReshardRequest {
         Self::new(format!("/v1/admin/shards/{shard}/split"), json!({}))
     }
 
+    /// Rewrites a shard on its own group.
+    pub fn compact(shard: u64) -> Self {
+        Self::new(format!("/v1/admin/shards/{shard}/compact"), json!({}))
+    }
+
     /// Gives a namespace a shard of its own.
     pub fn isolate(namespace: &str) -> Self {
         Self::new(format!("/v1/admin/namespaces/{namespace}/isolate"), json!({}))

@@ -4,6 +4,7 @@
 //! burst of writes ends. Bursts are detected from the WAL position that the health check already
 //! reads, so an idle server gets no additional queries.
 
+mod bloat;
 pub mod namespace_usage;
 pub mod postgres_metrics;
 mod query_load;
@@ -205,7 +206,7 @@ fn by_shard(desired: &DesiredState, sizes: Vec<TableSize>) -> Vec<TableStats> {
 
     let mut tables = Vec::with_capacity(sizes.len());
     for size in sizes {
-        let TableSize { schema, name, rows, bytes, vector_index_bytes, large_namespaces } = size;
+        let TableSize { schema, name, rows, bytes, vector_index_bytes, reclaimable_bytes, large_namespaces } = size;
         let Some(shard) = shards.get(&schema) else { continue };
         // The idempotency table has a name that is invalid for a collection, and so may a manually created one.
         let Ok(collection) = CollectionName::parse(&name) else { continue };
@@ -217,6 +218,7 @@ fn by_shard(desired: &DesiredState, sizes: Vec<TableSize>) -> Vec<TableStats> {
             rows,
             bytes,
             vector_index_bytes,
+            reclaimable_bytes,
             large_namespaces: large_namespaces.into(),
             // The status store fills this in when it builds a report.
             hnsw_ready: false,

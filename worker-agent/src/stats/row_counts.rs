@@ -6,6 +6,7 @@
 //! from `pg_stats` instead. ANALYZE's sample can miss a large namespace or inflate a small one, so
 //! namespaces that were large before, and those with few sampled rows, are counted individually.
 
+use super::bloat::{self, BloatEstimate, TableState};
 use crate::postgres::Row;
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::error::PgError;
@@ -74,6 +75,8 @@ pub struct TableSize {
     pub bytes: u64,
     /// The size of the table's vector indexes.
     pub vector_index_bytes: u64,
+    /// The estimated part of `bytes` that a rewrite would free.
+    pub reclaimable_bytes: u64,
     /// Namespaces of at least [`LARGE_NAMESPACE_ROWS`] rows, largest first.
     pub large_namespaces: Vec<NamespaceRows>,
 }
@@ -93,6 +96,7 @@ struct CachedCount {
     large_namespaces: Vec<NamespaceRows>,
     bytes: u64,
     vector_index_bytes: u64,
+    bloat: BloatEstimate,
     /// Set after an exact count timed out. The table is estimated until this time.
     estimated_until: Option<Instant>,
     /// From this time on, any change triggers a recount.
@@ -230,8 +234,11 @@ impl TableActivity {
 
 impl CachedCount {
     fn into_table_size(self, table: TableActivity) -> TableSize {
-        let Self { rows, large_namespaces, bytes, vector_index_bytes, .. } = self;
-        TableSize { schema: table.schema, name: table.name, rows, bytes, vector_index_bytes, large_namespaces }
+        let Self { rows, large_namespaces, bytes, vector_index_bytes, bloat, .. } = self;
+        let TableActivity { schema, name, .. } = table;
+        let reclaimable_bytes = bloat.reclaimable_bytes.min(bytes);
+
+        TableSize { schema, name, rows, bytes, vector_index_bytes, reclaimable_bytes, large_namespaces }
     }
 
     fn is_outdated(&self, changes: i64, deletes: i64, analyze_count: i64) -> bool {
@@ -271,12 +278,18 @@ async fn count_table(
         }
     };
 
+    let mut bloat = cached.map(|cached| cached.bloat).unwrap_or_default();
+    let state = TableState { bytes, changes: table.changes };
+    if table.is_collection_table && bloat.is_outdated(state) {
+        bloat = bloat::estimate(session, table.oid, state).await?;
+    }
+
     let is_current = |cached: &&CachedCount| {
         let is_forced = recount == RecountPolicy::Changed && cached.changes != table.changes;
         !is_forced && !cached.is_outdated(table.changes, table.deletes, table.analyze_count)
     };
     if let Some(cached) = cached.filter(is_current) {
-        return Ok(CachedCount { version, bytes, vector_index_bytes, ..cached.clone() });
+        return Ok(CachedCount { version, bytes, vector_index_bytes, bloat, ..cached.clone() });
     }
 
     let now = Instant::now();
@@ -313,6 +326,7 @@ async fn count_table(
         large_namespaces,
         bytes,
         vector_index_bytes,
+        bloat,
         estimated_until,
         due_at,
     })
@@ -442,6 +456,7 @@ mod tests {
             large_namespaces,
             bytes,
             vector_index_bytes,
+            bloat: BloatEstimate::default(),
             estimated_until,
             due_at: Instant::now() + MAX_RECOUNT_DELAY,
         }

@@ -362,4 +362,6 @@ pub enum ReshardRequest {
     Isolate { namespace: Namespace, to: Option<GroupId> },
     /// Puts a namespace on `shards` dedicated shards. 1 returns it to the shard that it hashes to.
     Spread { namespace: Namespace, shards: u32 },
+    /// Rewrites a shard on its own group, with the same range.
+    Compact { shard: ShardId },
 }

@@ -29,6 +29,7 @@ pub use moves::{MoveHealth, move_capability_finding};
 pub use namespaces::{HotNamespace, RequestCounter};
 pub use partitions::CoordinatorPartition;
 pub use reference_copies::StaleCopy;
+pub use resources::ShardSpace;
 pub use stalls::{MoveObservation, MoveStall, StallTracker};
 pub use worker_health::{WorkerHealth, WorkerIndexes};
 
@@ -94,6 +95,8 @@ pub struct ClusterHealth {
     pub recall_shortfalls: Vec<RecallShortfall>,
     /// The ID and row count of each shared shard.
     pub shard_rows: Vec<(u32, u64)>,
+    /// The disk space of the shards that have been counted and have no job in progress.
+    pub shard_space: Vec<ShardSpace>,
     /// The remedy for each shard that is over the rebalance policy's size limit.
     pub oversized_shards: Vec<ReshardSuggestion>,
     /// The namespace that has recently dominated this coordinator's requests, if any.
@@ -376,6 +379,7 @@ fn check_data(cluster: &ClusterHealth, findings: &mut Vec<Finding>) {
     }
 
     findings.extend(skew_finding(&cluster.shard_rows));
+    findings.extend(cluster.shard_space.iter().filter_map(resources::bloat_finding));
     findings.extend(cluster.oversized_shards.iter().filter_map(namespaces::oversized_finding));
     findings.extend(cluster.hot_namespace.as_ref().and_then(|hot| namespaces::hot_finding(hot, cluster.groups.0)));
 }

@@ -1,7 +1,8 @@
-//! Findings about disks, expiring certificates and the number of API keys. The corresponding alerts in
-//! `deploy/monitoring/rules/alerts.yml` use the same thresholds.
+//! Findings about disks, bloated shards, expiring certificates and the number of API keys. The
+//! corresponding alerts in `deploy/monitoring/rules/alerts.yml` use the same thresholds.
 
 use super::worker_health::WorkerHealth;
+use atoll_proto::ShardId;
 use atoll_proto::api::api_key::MAX_API_KEYS;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use atoll_proto::internal::agent::DiskSpace;
@@ -13,6 +14,19 @@ const EXPIRY_THRESHOLD_SECONDS: u64 = 14 * DAY_SECONDS;
 const DAY_SECONDS: u64 = 86_400;
 /// This many unexpired API keys are reported.
 const API_KEYS_THRESHOLD: usize = MAX_API_KEYS / 10 * 9;
+/// A shard is bloated above this multiple of its compacted size.
+const BLOAT_FACTOR: u64 = 4;
+/// A compaction that frees less than this is not worth its cost.
+const MIN_RECLAIMABLE_BYTES: u64 = 16 << 20;
+
+/// A shard's size on disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShardSpace {
+    pub shard: ShardId,
+    pub bytes: u64,
+    /// The estimated size after a compaction.
+    pub compacted_bytes: u64,
+}
 
 /// Reports a managed server whose disk is nearly full.
 pub(super) fn disk_finding(worker: &WorkerHealth) -> Option<Finding> {
@@ -38,6 +52,25 @@ pub(super) fn disk_finding(worker: &WorkerHealth) -> Option<Finding> {
         subject: format!("worker {name}"),
         detail: format!("the disk of worker {name} has {percent} % free space: {impact}"),
         action: "move shards to other groups, drop unused collections, or enlarge the disk".to_owned(),
+    })
+}
+
+/// Reports a shard whose files are mostly unused, for example after a large delete.
+pub(super) fn bloat_finding(space: &ShardSpace) -> Option<Finding> {
+    let ShardSpace { shard, bytes, compacted_bytes } = *space;
+    let reclaimable_bytes = bytes.saturating_sub(compacted_bytes);
+    let is_bloated = bytes / BLOAT_FACTOR > compacted_bytes && reclaimable_bytes >= MIN_RECLAIMABLE_BYTES;
+
+    is_bloated.then(|| Finding {
+        severity: Severity::Info,
+        code: FindingCode::ShardBloated,
+        subject: format!("shard {shard}"),
+        detail: format!(
+            "shard {shard} takes {} MiB, but its rows and their indexes need only about {} MiB",
+            bytes >> 20,
+            compacted_bytes.div_ceil(1 << 20)
+        ),
+        action: format!("run `atoll shard compact {shard}`, unless new rows will soon reuse the space"),
     })
 }
 
@@ -122,6 +155,17 @@ mod tests {
         assert_eq!(detail_for(100 << 30, (10 << 30) - 1).as_deref(), Some(detail));
         assert!(detail_for(150 << 20, 30 << 20).is_some_and(|detail| detail.contains("only reads and deletes")));
         assert_eq!(disk_finding(&WorkerHealth::default()), None, "an external server's disk space is unknown");
+    }
+
+    #[test]
+    fn bloat_needs_4_times_the_compacted_size_and_16_mib() {
+        let finding = |mib: u64, compacted_mib: u64| {
+            bloat_finding(&ShardSpace { shard: ShardId(7), bytes: mib << 20, compacted_bytes: compacted_mib << 20 })
+        };
+
+        assert_eq!([finding(400, 100), finding(16, 1), finding(0, 0)], [None, None, None]);
+        assert!(finding(17, 1).is_some());
+        assert!(finding(401, 100).is_some_and(|finding| finding.action.contains("`atoll shard compact 7`")));
     }
 
     #[test]

@@ -171,6 +171,7 @@ pub(super) fn describe_job(info: &MoveInfo) -> String {
         MoveKind::Isolate => format!("isolation of namespace {namespace} on shard {created}"),
         MoveKind::Spread => format!("spread of namespace {namespace} over shards {created}"),
         MoveKind::Merge => format!("merge of namespace {namespace} into shard {targets}"),
+        MoveKind::Compact => format!("compaction of shard {targets}"),
     }
 }
 

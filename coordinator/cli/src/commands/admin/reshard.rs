@@ -1,12 +1,12 @@
-//! `atoll shard split`, `atoll namespace isolate` and `atoll namespace spread`: each starts one
-//! resharding job, and watches it like a move.
+//! `atoll shard split`, `atoll shard compact`, `atoll namespace isolate` and `atoll namespace spread`:
+//! each starts one resharding job, and watches it like a move.
 
 use super::moves::JobOptions;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, print_stderr};
 use atoll_client::{Client, Error, path};
 use atoll_proto::api::entry::NamespacePage;
-use atoll_proto::api::moves::{MoveInfo, MoveKind, NewShardRequest, SpreadRequest};
+use atoll_proto::api::moves::{CompactRequest, MoveInfo, MoveKind, NewShardRequest, SpreadRequest};
 use atoll_proto::{Namespace, ShardId};
 
 /// Arguments of `atoll shard split`.
@@ -17,6 +17,15 @@ pub(crate) struct SplitArgs {
     /// Group of the new shard (default: the active group with the fewest shards for its capacity).
     #[arg(long, value_name = "GROUP")]
     to: Option<String>,
+    #[command(flatten)]
+    job: JobOptions,
+}
+
+/// Arguments of `atoll shard compact`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct CompactArgs {
+    /// ID of the shard (see `atoll shard list`).
+    shard: u32,
     #[command(flatten)]
     job: JobOptions,
 }
@@ -50,6 +59,15 @@ impl SplitArgs {
     pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
         let request = NewShardRequest { to: self.to, max_write_pause_ms: self.job.max_write_pause_ms };
         let started = client.split_shard(ShardId(self.shard), &request).await?;
+        self.job.follow(&started, client, output).await
+    }
+}
+
+impl CompactArgs {
+    /// Starts the compaction and, unless `--no-wait` is set, watches it until it ends.
+    pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+        let request = CompactRequest { max_write_pause_ms: self.job.max_write_pause_ms };
+        let started = client.compact_shard(ShardId(self.shard), &request).await?;
         self.job.follow(&started, client, output).await
     }
 }

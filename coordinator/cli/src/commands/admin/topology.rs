@@ -3,7 +3,7 @@
 
 use super::moves::StartMoveArgs;
 use super::recover::RecoverArgs;
-use super::reshard::SplitArgs;
+use super::reshard::{CompactArgs, SplitArgs};
 use super::resize::ResizeArgs;
 use crate::commands::confirm::Confirmation;
 use crate::commands::connection::ConnectionArgs;
@@ -52,6 +52,14 @@ pub(crate) enum ShardCommand {
     ///
     /// Example: `atoll shard resize --shards 48 --dry-run`
     Resize(ResizeArgs),
+    /// Rewrite a shard to return the disk space of its deleted rows, and wait for the job to finish.
+    ///
+    /// `atoll shard list` estimates the reclaimable space, and `atoll doctor` names the shards that are
+    /// mostly unused. Searches and writes continue, except for a short write pause. The shard's group
+    /// needs free disk space for a copy of the remaining rows. Ctrl-C only stops the progress display.
+    ///
+    /// Example: `atoll shard compact 7`
+    Compact(CompactArgs),
 }
 
 /// Subcommands of `atoll worker`.
@@ -101,6 +109,7 @@ impl ShardCommand {
             Self::Move(args) => args.run(client, output).await,
             Self::Split(args) => args.run(client, output).await,
             Self::Resize(args) => args.run(client, output).await,
+            Self::Compact(args) => args.run(client, output).await,
         }
     }
 }
@@ -150,12 +159,13 @@ fn shards_table(shards: &[ShardInfo]) -> String {
             shard.schema.clone(),
             or_dash(shard.rows),
             or_dash(shard.bytes.map(format_bytes)),
+            or_dash(shard.reclaimable_bytes.map(format_bytes)),
             or_dash(shard.move_id),
             contents,
         ]
     });
 
-    format_table(&["SHARD>", "GROUP", "SCHEMA", "ROWS>", "SIZE>", "MOVE>", "HOLDS"], rows)
+    format_table(&["SHARD>", "GROUP", "SCHEMA", "ROWS>", "SIZE>", "RECLAIMABLE>", "MOVE>", "HOLDS"], rows)
 }
 
 pub(super) fn workers_table(workers: &[WorkerInfo]) -> String {

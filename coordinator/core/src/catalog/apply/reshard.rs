@@ -1,4 +1,4 @@
-//! Turns a request to split, isolate or spread into a move job with several sources or targets.
+//! Turns a request to split, isolate, spread or compact into a move job that rewrites shards.
 //! See `docs/explanation/resharding.md`.
 
 use crate::catalog::{Catalog, CommandOutcome, CommandRejection, ReshardRequest};
@@ -74,6 +74,7 @@ impl Catalog {
                 self.plan_dedicated(MoveKind::Spread, namespace, *count)?
             }
             ReshardRequest::Spread { shards, .. } => return Err(CommandRejection::InvalidSpread { shards: *shards }),
+            ReshardRequest::Compact { shard } => self.plan_compaction(*shard)?,
         };
 
         if let Some(to) = plan.to {
@@ -100,6 +101,16 @@ impl Catalog {
         let namespace = given.namespace().cloned();
         let kept = Some((shard, kept));
         Ok(ReshardPlan { kind: MoveKind::Split, namespace, sources: vec![shard], kept, created: vec![given], to })
+    }
+
+    fn plan_compaction(&self, shard: ShardId) -> Result<ReshardPlan, CommandRejection> {
+        if !self.placements.contains_key(&shard) {
+            return Err(CommandRejection::NoSuchShard { shard });
+        }
+
+        let sources = vec![shard];
+        let kept = Some((shard, self.shard_range(shard)));
+        Ok(ReshardPlan { kind: MoveKind::Compact, namespace: None, sources, kept, created: Vec::new(), to: None })
     }
 
     /// Plans to put a namespace on `count` new dedicated shards.

@@ -156,6 +156,26 @@ fn invalid_request_is_rejected_and_changes_nothing() {
 }
 
 #[test]
+fn compaction_changes_only_the_generation_of_a_shared_or_dedicated_shard() {
+    let mut catalog = catalog();
+    reshard(&mut catalog, isolate(None));
+    let dedicated = catalog.dedicated_shards(&large())[0];
+
+    for shard in [ShardId(1), dedicated] {
+        let before = catalog.clone();
+        let id = reshard(&mut catalog, ReshardRequest::Compact { shard });
+
+        assert_eq!(outline(&catalog, id), (MoveKind::Compact, vec![shard.0], vec![shard.0]));
+        assert_eq!(catalog.shard_range(shard), before.shard_range(shard));
+        assert_eq!(catalog.placements[&shard].group, before.placements[&shard].group);
+        assert!(catalog.placements[&shard].generation > before.placements[&shard].generation);
+    }
+
+    let shard = ShardId(9);
+    assert_eq!(rejection(&catalog, ReshardRequest::Compact { shard }), CommandRejection::NoSuchShard { shard });
+}
+
+#[test]
 fn repeated_token_returns_the_same_job() {
     let mut catalog = catalog();
     let start = CatalogCommand::StartReshard { token: "t".to_owned(), request: spread(2), max_write_pause_ms: 500 };

@@ -35,11 +35,20 @@ pub(super) enum Scenario {
     Respread,
     /// A merge from all groups.
     Merge,
+    Compact,
 }
 
 impl Scenario {
-    pub(super) const ALL: [Self; 7] =
-        [Self::Move, Self::RemoteSplit, Self::LocalSplit, Self::Isolate, Self::Spread, Self::Respread, Self::Merge];
+    pub(super) const ALL: [Self; 8] = [
+        Self::Move,
+        Self::RemoteSplit,
+        Self::LocalSplit,
+        Self::Isolate,
+        Self::Spread,
+        Self::Respread,
+        Self::Merge,
+        Self::Compact,
+    ];
 
     /// Returns the job that must complete before this one.
     pub(super) fn prerequisite(self) -> Option<Self> {
@@ -62,6 +71,7 @@ impl Scenario {
             Self::Spread => ReshardRequest::Spread { namespace, shards: 3 },
             Self::Respread => ReshardRequest::Spread { namespace, shards: 2 },
             Self::Merge => ReshardRequest::Spread { namespace, shards: 1 },
+            Self::Compact => ReshardRequest::Compact { shard },
         };
 
         // The simulated network delivers one message at a time, so several groups need more time.

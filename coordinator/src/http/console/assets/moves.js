@@ -14,8 +14,8 @@ export const direction = (move) => h('span.nowrap', `${move.from} → ${move.to}
 
 /** Returns a job's title, such as `Split of shard 3`. */
 export function jobTitle({ kind, shard, namespace }) {
-  const noun = kind === 'isolate' ? 'Isolation' : label(kind);
-  return kind === 'move' || kind === 'split' ? `${noun} of shard ${shard}` : `${noun} of namespace ${namespace}`;
+  const noun = { isolate: 'Isolation', compact: 'Compaction' }[kind] ?? label(kind);
+  return ['move', 'split', 'compact'].includes(kind) ? `${noun} of shard ${shard}` : `${noun} of namespace ${namespace}`;
 }
 
 /** Returns a job's sources and targets, such as `3 (g1) → 3 (g1), 12 (g2)`. */

@@ -113,6 +113,7 @@ pub(crate) async fn shards(
         }
 
         let size = app.status_cache.shard_size(&routing.catalog, route.shard);
+        let compacted = app.status_cache.compacted_size(&routing.catalog, route.shard);
         let (namespace, ring_points) = match routing.catalog.shard_range(route.shard) {
             ShardRange::Ring { points, .. } => (None, Some(points.end - points.start)),
             ShardRange::Namespace { namespace, .. } => (Some(namespace), None),
@@ -126,6 +127,7 @@ pub(crate) async fn shards(
             ring_points,
             rows: size.map(|size| size.rows),
             bytes: size.map(|size| size.bytes),
+            reclaimable_bytes: size.zip(compacted).map(|(size, compacted)| size.bytes.saturating_sub(compacted.bytes)),
             move_id: routing.catalog.active_move(route.shard).map(|(id, _)| id.0),
         });
     }

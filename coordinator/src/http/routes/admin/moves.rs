@@ -222,7 +222,7 @@ fn wait_reason(app: &AppState, catalog: &Catalog, id: MoveId, job: &MoveJob) -> 
 /// omitted.
 fn copied_size(app: &AppState, catalog: &Catalog, shards: &[MoveShard]) -> ShardSize {
     let mut total = ShardSize::default();
-    for size in shards.iter().filter_map(|shard| app.status_cache.shard_size(catalog, shard.shard)) {
+    for size in shards.iter().filter_map(|shard| app.status_cache.compacted_size(catalog, shard.shard)) {
         total.rows += size.rows;
         total.bytes += size.bytes;
     }

@@ -8,7 +8,7 @@ use crate::http::problem::ApiResult;
 use crate::http::state::AppState;
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, CommandRejection, Group, ReshardRequest};
 use atoll_core::moves::{MoveJob, MoveSide};
-use atoll_proto::api::moves::{MoveInfo, MoveKind, NewShardRequest, SpreadRequest};
+use atoll_proto::api::moves::{CompactRequest, MoveInfo, MoveKind, NewShardRequest, SpreadRequest};
 use atoll_proto::api::problem::Problem;
 use atoll_proto::internal::agent::MOVE_ROLE;
 use atoll_proto::types::limits::MAX_SPREAD_SHARDS;
@@ -31,6 +31,22 @@ pub(crate) async fn split(
 ) -> ApiResult<Json<MoveInfo>> {
     let request = ReshardRequest::Split { shard: ShardId(shard), to: requested_group(&app, &body)? };
     start_job(&app, request, body.max_write_pause_ms, &options).await
+}
+
+/// Start compacting a shard.
+///
+/// The job rewrites the shard's tables and indexes on its own group, which returns the space of deleted
+/// rows to the file system. It runs in the background, like a move.
+#[utoipa::path(post, path = "/v1/admin/shards/{shard}/compact", tag = "moves", params(("shard" = u32, Path)),
+    request_body = Option<CompactRequest>,
+    responses((status = 200, description = "The job was accepted", body = MoveInfo)))]
+pub(crate) async fn compact(
+    State(app): State<AppState>,
+    PathParams(shard): PathParams<u32>,
+    options: RequestOptions,
+    OptionalJsonBody(body): OptionalJsonBody<CompactRequest>,
+) -> ApiResult<Json<MoveInfo>> {
+    start_job(&app, ReshardRequest::Compact { shard: ShardId(shard) }, body.max_write_pause_ms, &options).await
 }
 
 /// Start giving a namespace a shard of its own.
@@ -131,7 +147,7 @@ fn check_workers(app: &AppState, command: &CatalogCommand) -> ApiResult<()> {
 /// Rejects a job whose copies clearly would not fit on a worker. Shards that have not been counted, and
 /// workers that do not report their disk space, pass the check.
 fn check_disk_space(app: &AppState, catalog: &Catalog, job: &MoveJob) -> ApiResult<()> {
-    let sizes = job.sources.iter().filter_map(|source| app.status_cache.shard_size(catalog, source.shard));
+    let sizes = job.sources.iter().filter_map(|source| app.status_cache.compacted_size(catalog, source.shard));
     let source_bytes = sizes.map(|size| size.bytes).sum();
     let needed_by_group = copy_bytes_by_group(job, source_bytes, leaving_bytes(app, catalog, job));
 
@@ -156,7 +172,7 @@ fn check_disk_space(app: &AppState, catalog: &Catalog, job: &MoveJob) -> ApiResu
 }
 
 /// Returns true if less than half of the estimate is free. The estimate can be much too high: it
-/// includes the sources' dead rows, and assumes that a split is even.
+/// is based on a sample, and assumes that a split is even.
 fn is_clearly_too_small(free_bytes: u64, estimated_bytes: u64) -> bool {
     free_bytes < estimated_bytes / 2
 }

@@ -110,6 +110,7 @@ mod tests {
             ring_points,
             rows: None,
             bytes: Some(bytes),
+            reclaimable_bytes: None,
             move_id: None,
         }
     }
