@@ -2,7 +2,7 @@
 
 use super::{EntryReader, ReadOptions};
 use crate::routing::error::RequestError;
-use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::routing::scope::{CollectionScope, ShardTarget, reject_if_demoted};
 use crate::routing::worker_span;
 use crate::traces::WorkerService;
 use atoll_fairness::MemorySize;
@@ -11,7 +11,7 @@ use atoll_postgres::sql::table_query::{self, MAX_PIPELINE_TABLES, TableQuery};
 use atoll_proto::WorkerId;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Bounds the connections that one request takes, and the results that it holds in memory.
 pub(super) const MAX_CONCURRENT_BATCHES: usize = 8;
@@ -34,6 +34,8 @@ impl EntryReader {
     ) -> Result<(), RequestError> {
         let workers: Vec<WorkerId> = queries.iter().map(|shard| shard.target.pool.worker_id()).collect();
         let mut batches = plan_batches(&workers);
+        let mut has_large_batches = batches.len() < queries.len();
+        let mut unread: BTreeSet<usize> = (0..queries.len()).collect();
         let mut running = FuturesUnordered::new();
 
         loop {
@@ -45,9 +47,20 @@ impl EntryReader {
 
             let Some((result, batch)) = running.next().await else { return Ok(()) };
             match result {
-                Ok(rows) => batch.into_iter().zip(rows).for_each(|(index, rows)| merge(index, rows)),
+                Ok(rows) => {
+                    for (index, rows) in batch.into_iter().zip(rows) {
+                        unread.remove(&index);
+                        merge(index, rows);
+                    }
+                }
+                // The other batches hold the memory too, so all of them make way for single queries.
+                Err(error) if has_large_batches && error.memory_error().is_some() => {
+                    running.clear();
+                    batches = unread.iter().map(|index| vec![*index]).collect();
+                    has_large_batches = false;
+                }
                 Err(error) if batch.len() == 1 => return Err(error),
-                // A single query follows a move or a failover, needs less memory, and names the shard that fails.
+                // A single query follows a move or a failover, and names the shard that fails.
                 Err(_) => batches.extend(batch.into_iter().map(|index| vec![index])),
             }
         }
@@ -80,9 +93,15 @@ impl EntryReader {
 
         let read_error = |error: ShardError| first.read_error(error);
         first.check_not_superseded(&options.session, scope.routing.version).map_err(read_error)?;
+        if batch.iter().any(|index| self.failover_waiter.has_route_changed(queries[*index].target)) {
+            return Err(read_error(ShardError::Superseded { worker: first.pool.worker().to_owned() }));
+        }
 
         let span = worker_span::for_shards(WorkerService::Postgres, "read", first, shards.into_iter());
-        span.finish(table_query::run(&first.pool, &tables, deadline).await).map_err(read_error)
+        let rows = span.finish(table_query::run(&first.pool, &tables, deadline).await).map_err(read_error)?;
+
+        let primary = first.is_primary().then(|| first.pool.clone());
+        reject_if_demoted(primary, rows).map_err(read_error)
     }
 }
 

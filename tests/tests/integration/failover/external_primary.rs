@@ -42,7 +42,7 @@ const ALLOWED_LOG_LINES: [&str; 15] = [
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn external_worker_follows_the_promoted_standby() {
     let options = ClusterOptions {
-        shards: 2,
+        shards: 10,
         ..ClusterOptions::new("external_primary_failover").short_deadline().short_intervals()
     };
     let mut cluster = Cluster::start(options.coordinators(2).workers(1).without_cache()).await;
@@ -62,7 +62,7 @@ async fn external_worker_follows_the_promoted_standby() {
     let agent_pid = cluster.start_with_config("w2", &config);
     wait_for_group(&client, |group| group["members"][0]["up"] == true).await;
     CommandLine::new(client.base_url()).run(&["group", "drain", "g1"]).await.expect(0);
-    let drained = wait_for_group(&client, |group| group["shards"] == 2).await;
+    let drained = wait_for_group(&client, |group| group["shards"] == 10).await;
     assert_eq!(drained["generation"], 1);
 
     // Promote the standby while clients write.
@@ -120,6 +120,8 @@ async fn external_worker_follows_the_promoted_standby() {
     assert_eq!(read.status, 503, "{}", read.text());
     let search = json!({"vector": [1, 1], "namespaces": ["n"]});
     client.post("/v1/collections/c/search", &search).await.expect_problem(503, "shard-unavailable");
+    // A count reads 10 shards in batches.
+    client.post("/v1/collections/c/entries/count", &json!({})).await.expect_problem(503, "shard-unavailable");
     second.kill().await;
     foreign.kill().await;
     cluster.finish(&ALLOWED_LOG_LINES).await;
