@@ -129,12 +129,12 @@ impl EntryReader {
         let mut found = BTreeMap::new();
         let mut empty_count = 0;
         loop {
-            // The rounds grow within a long run of empty namespaces.
+            // The rounds grow within a long run of names that have no rows, or whose table was dropped.
             let round_size = (wanted as usize - found.len() + empty_count).min(MAX_CANDIDATES_PER_ROUND);
             let candidates = self.find_candidates(scope, &lookups, &range, round_size as u32, options).await?;
 
             let mut confirmed = self.confirm(scope, &candidates.names, with_counts, options).await?;
-            empty_count += candidates.names.len() - confirmed.len();
+            empty_count += round_size - confirmed.len();
             found.append(&mut confirmed);
 
             match candidates.complete_through {

@@ -38,6 +38,46 @@ async fn requests_cost_what_they_touch() {
     cluster.finish(&[]).await;
 }
 
+/// The first rows of all shards take 4 times the key's share of memory.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn page_of_large_values_fits_in_memory_with_many_shards() {
+    let options = ClusterOptions::new("many_shards_memory").env("ATOLL__LIMITS__MEMORY_BYTES", (12 << 20).to_string());
+    let cluster = Cluster::start(options.env("ATOLL__LIMITS__DEADLINE_MS", "60000").workers(1).shards(96)).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+
+    let ids: Vec<Id> = (100..600).map(|number| (format!("n{number}"), "k".to_owned())).collect();
+    let entry = json!({"vector": [1, 1], "value": "v".repeat(64 << 10)});
+    for (namespace, key) in &ids {
+        client.put(&format!("/v1/collections/c/namespaces/{namespace}/entries/{key}"), &entry).await.expect(201);
+    }
+
+    // The first requests prepare the statements, which keeps their batches from overlapping.
+    let request = json!({"all": true, "limit": 15, "order": "key:asc"});
+    for _ in 0..10 {
+        let page = client.post("/v1/collections/c/entries/list", &request).await.expect(200).json();
+        assert_eq!(ids_of(&page["entries"]), ids[..15]);
+    }
+
+    cluster.finish(&[]).await;
+}
+
+/// Rounds of the page's size would need 50,000 statements.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn namespace_list_skips_the_names_of_a_dropped_table() {
+    let cluster = Cluster::start(ClusterOptions::new("dropped_names").workers(1).shards(1)).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    client.put("/v1/collections/c/namespaces/z/entries/k", &json!({"vector": [1, 1]})).await.expect(201);
+
+    let obsolete = "insert into atoll.namespaces select 'c', 'a' || i, 1 from generate_series(1, 100000) as i";
+    sql::rows(&cluster.layout().workers[0].owner_dsn(), obsolete).await;
+
+    let page = client.get("/v1/collections/c/namespaces?limit=1").await.expect(200).json();
+    assert_eq!(page["namespaces"], json!(["z"]));
+    cluster.finish(&[]).await;
+}
+
 /// Writes batches that each span nearly all shards. Returns the IDs in the order of `metadata.n`.
 async fn write_entries(client: &TestClient) -> Vec<Id> {
     let mut ids = Vec::new();
