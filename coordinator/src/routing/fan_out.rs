@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// Enough calls to keep a worker's connections busy, and far fewer than its queue holds by default.
-const MAX_CALLS_PER_WORKER: usize = 16;
+pub(crate) const MAX_CALLS_PER_WORKER: usize = 16;
 
 /// Returns `calls` in the same order. However they are polled, at most [`MAX_CALLS_PER_WORKER`] of one
 /// worker's calls run at a time, so that a request over many shards cannot fill that worker's queue. A

@@ -24,7 +24,7 @@ use atoll_postgres::sql::matching_keys::KeySelection;
 use atoll_proto::api::entry::{DeleteEntriesRequest, EntryId};
 use atoll_proto::types::limits;
 use atoll_proto::types::shard_map::KEY_BUCKETS;
-use atoll_proto::{CollectionName, EntryKey, Namespace};
+use atoll_proto::{CollectionName, Namespace};
 use std::sync::Arc;
 
 impl Writer {
@@ -44,19 +44,8 @@ impl Writer {
         let namespaces = request.ids.iter().flatten().map(|id| &id.namespace).chain(&request.namespace);
         scope.authorize_namespaces(namespaces)?;
 
-        if let Some(key) = resume_after {
-            if request.ids.is_some() || request.limit.is_some() {
-                return Err(RequestError::invalid(
-                    "",
-                    "resume_after applies only to a delete by filter without a limit",
-                ));
-            }
-            if !key.is_empty() && EntryKey::parse(key).is_err() {
-                return Err(RequestError::invalid(
-                    "",
-                    "resume_after must be the value from the last delete-incomplete",
-                ));
-            }
+        if resume_after.is_some() && (request.ids.is_some() || request.limit.is_some()) {
+            return Err(RequestError::invalid("", "resume_after applies only to a delete by filter without a limit"));
         }
 
         match request {

@@ -11,8 +11,10 @@
 use super::backpressure::throttle_batch;
 use super::parts::{Part, PartOutcome, PartResult, WriteItems, total_count};
 use super::reference::ReferenceWriteGuard;
+use super::resume_point::{Primary, ResumePoint, primary_of};
 use super::{WriteOptions, Writer};
 use crate::routing::error::RequestError;
+use crate::routing::fan_out::MAX_CALLS_PER_WORKER;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use atoll_common::failpoint;
 use atoll_core::filter::Expr;
@@ -20,10 +22,11 @@ use atoll_postgres::pool::WriteOutput;
 use atoll_postgres::sql::delete::batch::{self, BatchEnd, BatchOutcome, DeleteBatch};
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::types::limits::{DELETE_BATCH_ENTRIES, MAX_DELETE_ENTRIES};
-use atoll_proto::{EntryKey, Generation, GroupId, Namespace};
+use atoll_proto::{EntryKey, Namespace};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// A batch starts only if the remaining time is this multiple of the slowest batch so far. A batch that
@@ -36,12 +39,14 @@ pub(super) struct BatchedDelete<'a> {
     scope: &'a CollectionScope,
     namespace: &'a Namespace,
     filter: Option<&'a Expr>,
-    /// The key that earlier requests have reached.
+    /// The text form of a [`ResumePoint`].
     resume_after: Option<&'a str>,
     options: &'a WriteOptions,
     /// The entries that were deleted from shards which resharding then replaced. The next part to start
     /// adds them to its own count.
     carried: AtomicU64,
+    /// Limits the concurrent batches. The shards take turns, so that all advance in each request.
+    batch_permits: Semaphore,
 }
 
 /// The progress of one part.
@@ -54,7 +59,7 @@ struct PartProgress {
 /// The key at which a batch ended. It is valid only on the primary that committed the batch, because a
 /// failover can lose commits that have less than `quorum` durability.
 struct Cursor {
-    primary: (GroupId, Generation),
+    primary: Primary,
     key: String,
 }
 
@@ -66,12 +71,15 @@ impl<'a> BatchedDelete<'a> {
         filter: Option<&'a Expr>,
         options: &'a WriteOptions,
     ) -> Self {
-        Self { writer, scope, namespace, filter, resume_after: None, options, carried: AtomicU64::new(0) }
+        let carried = AtomicU64::new(0);
+        let batch_permits = Semaphore::new(MAX_CALLS_PER_WORKER);
+
+        Self { writer, scope, namespace, filter, resume_after: None, options, carried, batch_permits }
     }
 
-    /// Skips the keys up to and including `key`.
-    pub(super) fn resume_after(self, key: Option<&'a str>) -> Self {
-        Self { resume_after: key, ..self }
+    /// Skips the keys that earlier requests have examined.
+    pub(super) fn resume_after(self, resume_after: Option<&'a str>) -> Self {
+        Self { resume_after, ..self }
     }
 
     /// Deletes from all of the namespace's shards concurrently, and returns the number of deleted entries.
@@ -83,23 +91,30 @@ impl<'a> BatchedDelete<'a> {
         let router = self.writer.shards.route(self.scope, WriteItems::Namespace(self.namespace))?;
         self.writer.shards.check_quorum(router.pending())?;
 
-        let parts = router.run(|part: Part| self.delete_part(part)).await?;
+        let start = ResumePoint::parse(self.resume_after, router.pending())?;
+        let parts = router.without_call_limit().run(|part: Part| self.delete_part(part, &start)).await?;
 
         let has_idempotency_key = self.options.idempotency.is_some();
-        total_deleted(parts, self.resume_after, has_idempotency_key)
+        let mut total = total_deleted(parts, start.key(), has_idempotency_key);
+        if let Err(RequestError::DeleteIncomplete { resume_after: Some(key), .. }) = &mut total {
+            *key = start.encode(key);
+        }
+
+        total
     }
 
-    async fn delete_part(&self, part: Part) -> Result<PartOutcome<u64>, RequestError> {
+    async fn delete_part(&self, part: Part, start: &ResumePoint) -> Result<PartOutcome<u64>, RequestError> {
         let mut progress = PartProgress { deleted: self.carried.swap(0, Ordering::Relaxed), cursor: None };
         let mut slowest_batch = Duration::ZERO;
 
         loop {
+            let _permit = self.batch_permits.acquire().await.expect("the semaphore is never closed");
             let started = Instant::now();
             if progress.cursor.is_some() && started + slowest_batch * BATCH_TIME_MARGIN >= self.options.deadline {
-                return Err(self.incomplete(progress, None));
+                return Err(self.incomplete(progress, start, None));
             }
 
-            match Box::pin(self.delete_batch(&part, &mut progress)).await {
+            match Box::pin(self.delete_batch(&part, start, &mut progress)).await {
                 Ok(None) => {
                     slowest_batch = slowest_batch.max(started.elapsed());
                     failpoint::pause_at(|| "delete-batch".to_owned()).await;
@@ -110,15 +125,15 @@ impl<'a> BatchedDelete<'a> {
                 }
                 Ok(Some(finished @ PartOutcome::Finished(_))) => return Ok(finished),
                 Err(error) if (progress.deleted > 0 || progress.cursor.is_some()) && error.to_problem().retryable => {
-                    return Err(self.incomplete(progress, Some(error)));
+                    return Err(self.incomplete(progress, start, Some(error)));
                 }
                 Err(error) => return Err(error),
             }
         }
     }
 
-    fn incomplete(&self, progress: PartProgress, cause: Option<RequestError>) -> RequestError {
-        let reached = progress.cursor.map(|cursor| cursor.key).or_else(|| self.resume_after.map(str::to_owned));
+    fn incomplete(&self, progress: PartProgress, start: &ResumePoint, cause: Option<RequestError>) -> RequestError {
+        let reached = progress.cursor.map(|cursor| cursor.key).or_else(|| start.key().map(str::to_owned));
         // Without a filter, no entry stays that a repeated request would have to skip.
         let resume_after = reached.filter(|_| self.filter.is_some());
 
@@ -129,10 +144,11 @@ impl<'a> BatchedDelete<'a> {
     async fn delete_batch(
         &self,
         part: &Part,
+        start: &ResumePoint,
         progress: &mut PartProgress,
     ) -> Result<Option<PartOutcome<u64>>, RequestError> {
         let Writer { routing_watch, agents, capacity, references, shards, .. } = self.writer;
-        let Self { namespace, filter, resume_after, options, .. } = *self;
+        let Self { namespace, filter, options, .. } = *self;
         let deadline = options.deadline;
 
         if progress.deleted > 0 {
@@ -152,9 +168,9 @@ impl<'a> BatchedDelete<'a> {
         let cursor = progress.cursor.as_ref();
         let deleted_before = progress.deleted;
         let write = |target: ShardTarget| async move {
-            let primary = (target.route.group, target.route.group_generation);
+            let primary = primary_of(&target);
             let after = cursor.filter(|cursor| cursor.primary == primary).map(|cursor| cursor.key.as_str());
-            let after = after.or(resume_after);
+            let after = after.or(start.key_on(primary));
             let selection = DeleteBatch { namespace, filter, buckets, after, deleted_before };
             let idempotency = capacity.idempotent_delete(&target, &part.units, options);
 

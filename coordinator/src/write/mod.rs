@@ -50,6 +50,7 @@ mod options;
 mod parts;
 mod quorum_check;
 mod reference;
+mod resume_point;
 mod retry;
 mod shard;
 mod single;

@@ -15,6 +15,7 @@ use atoll_postgres::sql::idempotency::IdempotentOutcome;
 use atoll_proto::api::entry::EntryId;
 use atoll_proto::types::shard_map::KEY_BUCKETS;
 use atoll_proto::{Namespace, ShardId};
+use futures::FutureExt;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ pub(super) struct PartRouter<'a> {
     items: WriteItems<'a>,
     /// A namespace's parts are in bucket order.
     pending: Vec<Part>,
+    limits_calls: bool,
 }
 
 /// The rows that a write applies to.
@@ -75,9 +77,15 @@ impl<'a> PartRouter<'a> {
         };
         let units: Vec<Unit> = (0..).take(unit_count).collect();
 
-        let mut router = Self { routing_watch, workers, scope: scope.clone(), items, pending: Vec::new() };
+        let mut router =
+            Self { routing_watch, workers, scope: scope.clone(), items, pending: Vec::new(), limits_calls: true };
         router.pending = router.route(&units)?;
         Ok(router)
+    }
+
+    /// Starts all parts at once. The caller must limit its concurrent calls to the workers.
+    pub(super) fn without_call_limit(self) -> Self {
+        Self { limits_calls: false, ..self }
     }
 
     /// Returns true if every unit has a result.
@@ -119,7 +127,12 @@ impl<'a> PartRouter<'a> {
             writes.push((part.target.pool.worker_id(), write(part)));
         }
 
-        let outcomes = join_all(limit_per_worker(writes)).instrument(traces::phase("write")).await;
+        let writing = if self.limits_calls {
+            join_all(limit_per_worker(writes)).left_future()
+        } else {
+            join_all(writes.into_iter().map(|(_, write)| Box::pin(write))).right_future()
+        };
+        let outcomes = writing.instrument(traces::phase("write")).await;
 
         let mut results = Vec::with_capacity(outcomes.len());
         let mut unwritten: Vec<Unit> = Vec::new();

@@ -181,7 +181,7 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted: Option<u64>,
     /// Present only with `delete-incomplete`: the value for the next request's query parameter
-    /// `resume_after`. It is a key up to which the delete is complete, or empty.
+    /// `resume_after`. It is opaque.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resume_after: Option<String>,
 }

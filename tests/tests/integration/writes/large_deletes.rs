@@ -95,14 +95,16 @@ async fn delete_by_filter_resumes_after_the_entries_that_stay() {
     lock.run("begin; select from s0000_g1.c where key = '02500' for update").await;
     let problem = delete("", "4000").await.expect_problem(504, "delete-incomplete");
     assert_eq!(problem["deleted"], 0);
-    assert!(["", "01999"].contains(&problem["resume_after"].as_str().unwrap()), "{problem}");
+    let (primaries, key) = problem["resume_after"].as_str().unwrap().split_once('.').unwrap();
+    assert!(["", "01999"].contains(&key), "{problem}");
 
-    let problem = delete("?resume_after=", "3000").await.expect_problem(504, "delete-incomplete");
-    assert_eq!(problem["resume_after"], "01999");
-    delete("?resume_after=01999", "1000").await.expect_problem(504, "deadline-exceeded");
+    // The position from before a failover is ignored.
+    let problem = delete("?resume_after=00000000.02500", "3000").await.expect_problem(504, "delete-incomplete");
+    assert_eq!(problem["resume_after"], format!("{primaries}.01999"));
+    delete(&format!("?resume_after={primaries}.01999"), "1000").await.expect_problem(504, "deadline-exceeded");
 
     lock.run("commit").await;
-    assert_eq!(delete("?resume_after=02500", "60000").await.expect(200).json()["deleted"], 1);
+    assert_eq!(delete(&format!("?resume_after={primaries}.02500"), "60000").await.expect(200).json()["deleted"], 1);
     client.get(&entry_path("c", "big", "02500")).await.expect(200);
 
     let limited = json!({"namespace": "big", "filter": body["filter"], "limit": 1});
