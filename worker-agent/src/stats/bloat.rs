@@ -6,6 +6,7 @@
 use crate::postgres::bigint::from_bigint;
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
+use std::time::{Duration, Instant};
 
 /// A smaller table is not sampled, and counts as compact.
 const MIN_SAMPLED_BYTES: u64 = 1 << 20;
@@ -15,7 +16,11 @@ const SAMPLE_PAGES: f64 = 300.0;
 const PAGE_BYTES: f64 = 8_192.0;
 /// A table is sampled again when its size or its rows have changed by a tenth.
 const RESAMPLE_DIVISOR: u64 = 10;
-/// The usual fill factor of a B-tree that has grown by random inserts.
+/// After this time, any change is enough, because a few rows may hold most of the bytes.
+const RESAMPLE_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// A low estimate of a TOAST chunk's size. All but the last chunk of a value have about 2,000 bytes.
+const TOAST_CHUNK_BYTES: f64 = 1_500.0;
+/// The typical fill factor of a B-tree that has grown by random inserts.
 const BTREE_FILL: f64 = 0.7;
 
 /// The figures whose change makes an estimate outdated.
@@ -32,15 +37,21 @@ pub(super) struct BloatEstimate {
     pub(super) reclaimable_bytes: u64,
     rows: u64,
     sampled_at: TableState,
+    /// `None` if the table was not sampled.
+    resample_at: Option<Instant>,
 }
 
 impl BloatEstimate {
-    pub(super) fn is_outdated(&self, current: TableState) -> bool {
+    pub(super) fn is_outdated(&self, current: TableState, now: Instant) -> bool {
         if current.bytes < MIN_SAMPLED_BYTES {
             return self.reclaimable_bytes > 0;
         }
 
         let TableState { bytes, changes } = self.sampled_at;
+        if self.resample_at.is_some_and(|resample_at| resample_at <= now) && current.changes != changes {
+            return true;
+        }
+
         current.bytes.abs_diff(bytes) > bytes / RESAMPLE_DIVISOR
             || current.changes.abs_diff(changes) > self.rows / RESAMPLE_DIVISOR
     }
@@ -60,12 +71,15 @@ pub(super) async fn estimate(session: &PgSession, oid: i64, state: TableState) -
     let sample = session.query_one("sample a table", &statement, &[]).await?;
     let total = |column: &str| sample.get::<_, f64>(column) / fraction;
 
-    let unused_table_bytes = (size("heap_and_toast_bytes") - total("row_bytes")).max(0.0);
+    // The sample can miss a few rows with large values, which the TOAST table's statistics include.
+    let live_bytes = total("row_bytes").max(size("toast_chunks") * TOAST_CHUNK_BYTES);
+    let unused_table_bytes = (size("heap_and_toast_bytes") - live_bytes).max(0.0);
     let index_utilization = total("key_bytes") / BTREE_FILL / size("primary_key_bytes").max(1.0);
     let unused_index_bytes = size("index_bytes") * (1.0 - index_utilization).max(0.0);
 
     let reclaimable_bytes = (unused_table_bytes + unused_index_bytes) as u64;
-    Ok(BloatEstimate { reclaimable_bytes, rows: total("rows") as u64, sampled_at: state })
+    let resample_at = Some(Instant::now() + RESAMPLE_INTERVAL);
+    Ok(BloatEstimate { reclaimable_bytes, rows: total("rows") as u64, sampled_at: state, resample_at })
 }
 
 /// Builds a query that sums the space of the rows, and of their primary key entries, in a `fraction` of
@@ -90,15 +104,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_is_sampled_again_after_a_tenth_has_changed() {
+    fn table_is_sampled_again_after_a_tenth_has_changed_or_after_a_delay() {
+        let now = Instant::now();
+        let later = now + RESAMPLE_INTERVAL;
         let sampled_at = TableState { bytes: 100 << 20, changes: 5_000 };
-        let estimate = BloatEstimate { reclaimable_bytes: 1, rows: 1_000, sampled_at };
-        let is_outdated = |mib: u64, changes| estimate.is_outdated(TableState { bytes: mib << 20, changes });
+        let estimate = BloatEstimate { reclaimable_bytes: 1, rows: 1_000, sampled_at, resample_at: Some(later) };
+        let is_outdated = |mib: u64, changes| estimate.is_outdated(TableState { bytes: mib << 20, changes }, now);
 
         assert!(!is_outdated(110, 5_100));
         assert!(is_outdated(111, 5_000));
         assert!(is_outdated(100, 5_101));
         assert!(is_outdated(0, 5_000), "a truncated table has nothing to reclaim");
-        assert!(!BloatEstimate::default().is_outdated(TableState { bytes: 1_000, changes: 9 }));
+        assert!(!BloatEstimate::default().is_outdated(TableState { bytes: 1_000, changes: 9 }, now));
+
+        assert!(!estimate.is_outdated(sampled_at, later));
+        assert!(estimate.is_outdated(TableState { changes: 5_001, ..sampled_at }, later));
     }
 }

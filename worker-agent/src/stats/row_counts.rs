@@ -280,7 +280,7 @@ async fn count_table(
 
     let mut bloat = cached.map(|cached| cached.bloat).unwrap_or_default();
     let state = TableState { bytes, changes: table.changes };
-    if table.is_collection_table && bloat.is_outdated(state) {
+    if table.is_collection_table && bloat.is_outdated(state, Instant::now()) {
         bloat = bloat::estimate(session, table.oid, state).await?;
     }
 
