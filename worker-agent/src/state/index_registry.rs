@@ -15,6 +15,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 const WARM_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const TABLES_PER_INTERVAL: usize = 2_000;
+/// Keeps the row counts younger than 2 minutes, after which searches warn of stale statistics.
+const MAX_INTERVAL_FACTOR: usize = 8;
 /// After this long, `wait_until_built` skips tables that are unknown or unavailable.
 const WARM_START_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -190,6 +193,18 @@ impl IndexRegistry {
 
     pub(crate) fn desired(&self) -> Option<Arc<DesiredState>> {
         self.desired.lock().clone()
+    }
+
+    /// Returns the number of tables that the desired state places on this worker.
+    pub(crate) fn table_count(&self) -> usize {
+        self.desired().map_or(0, |desired| desired.shards.len() * desired.collections.len())
+    }
+
+    /// Lengthens the `interval` of a task that checks every table, so that thousands of quiet tables do
+    /// not keep a CPU busy.
+    pub(crate) fn scaled_interval(&self, interval: Duration) -> Duration {
+        let factor = (self.table_count() / TABLES_PER_INTERVAL).clamp(1, MAX_INTERVAL_FACTOR);
+        interval * factor as u32
     }
 
     pub(crate) fn set_changes_found_at(&self, time: Instant) {

@@ -91,10 +91,11 @@ pub async fn run(
             }
         }
 
+        let interval = worker.indexes.scaled_interval(worker.config.stats_interval());
         let request_delay = started_at.elapsed() * REQUEST_DELAY_FACTOR;
         let requested = async { tokio::join!(sleep(request_delay), worker.status.recount.notified()) };
         recount = tokio::select! {
-            () = sleep(worker.config.stats_interval()) => RecountPolicy::Outdated,
+            () = sleep(interval) => RecountPolicy::Outdated,
             changed = current.changed() => if changed.is_ok() { RecountPolicy::Outdated } else { return },
             _ = requested => RecountPolicy::Changed,
             () = end_of_burst(&worker) => RecountPolicy::Changed,
@@ -121,7 +122,7 @@ pub async fn refresh(worker: &WorkerContext) -> bool {
 
 /// Returns true if a statement that visits all tables, and last ran at `scanned_at`, may run again.
 fn is_full_scan_due(worker: &WorkerContext, scanned_at: Instant) -> bool {
-    let tables = worker.indexes.desired().map_or(0, |desired| desired.shards.len() * desired.collections.len());
+    let tables = worker.indexes.table_count();
     let interval = FULL_SCAN_INTERVAL_PER_TABLE * u32::try_from(tables).unwrap_or(u32::MAX);
 
     tables <= MAX_UNDELAYED_TABLES || scanned_at.elapsed() >= interval.min(MAX_FULL_SCAN_INTERVAL)

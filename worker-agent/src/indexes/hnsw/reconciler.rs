@@ -66,7 +66,8 @@ pub async fn run(
             Err(error) => log_failure!(failures, error_chain(&error), "failed to plan HNSW indexes; will retry"),
         }
 
-        let interval = if reconciler.job.is_some() { BUSY_INTERVAL } else { idle_interval };
+        let scaled_idle_interval = reconciler.worker.indexes.scaled_interval(idle_interval);
+        let interval = if reconciler.job.is_some() { BUSY_INTERVAL } else { scaled_idle_interval };
         tokio::select! {
             () = reconciler.finish_job() => {}
             _ = row_counts.changed() => {}

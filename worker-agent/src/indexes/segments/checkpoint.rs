@@ -124,7 +124,7 @@ impl<'a> Checkpointer<'a> {
     /// Saves checkpoints until the connection fails. `tables` is `None` until they have been listed.
     pub(super) async fn run(mut self, tables: watch::Receiver<Option<LoggedTables>>) -> Result<Infallible, PgError> {
         loop {
-            sleep(ROUND_INTERVAL).await;
+            sleep(self.context.worker.indexes.scaled_interval(ROUND_INTERVAL)).await;
             failpoint::pause_at(|| "index-checkpoint".to_owned()).await;
 
             if self.cleaned_at.elapsed() >= CLEANUP_INTERVAL {

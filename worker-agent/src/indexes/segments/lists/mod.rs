@@ -91,7 +91,7 @@ impl ListMaintainer<'_> {
         self.load().await;
 
         loop {
-            sleep(ROUND_INTERVAL).await;
+            sleep(self.worker.indexes.scaled_interval(ROUND_INTERVAL)).await;
             let Some(desired) = self.worker.indexes.desired() else { continue };
 
             let indexed = desired.collections.iter().filter(|collection| has_vector_index(collection));
