@@ -23,6 +23,7 @@ use tokio::time::Instant;
 ///
 /// The extractor rejects `If-Match` and `If-None-Match` except on `GET` and `HEAD`. Handlers that
 /// support conditional writes use [`EntryWriteOptions`].
+#[derive(Clone)]
 pub(crate) struct RequestOptions {
     /// The client's deadline, or else the configured default.
     pub(crate) deadline: Instant,
@@ -75,6 +76,11 @@ impl RequestOptions {
         });
 
         Ok(Self { deadline, client_deadline, session, grant, idempotency })
+    }
+
+    /// Returns the options for a part of the request that starts now, and gets the whole default deadline.
+    pub(crate) fn for_next_part(&self, app: &AppState) -> Self {
+        Self { deadline: self.deadline_or(default_timeout(app)), ..self.clone() }
     }
 
     pub(crate) fn into_read_options(self) -> ReadOptions {

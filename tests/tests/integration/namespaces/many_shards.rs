@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::cluster::moves::shard_of;
 use cluster_tests::cluster::sql::{self, SqlSession};
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use serde_json::{Value, json};
@@ -76,6 +77,35 @@ async fn namespace_list_skips_the_names_of_a_dropped_table() {
     let page = client.get("/v1/collections/c/namespaces?limit=1").await.expect(200).json();
     assert_eq!(page["namespaces"], json!(["z"]));
     cluster.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn search_in_a_batch_does_not_lose_its_deadline_to_earlier_searches() {
+    const CONCURRENT_SEARCHES: usize = 8;
+
+    let cluster = Cluster::start(ClusterOptions::new("batch_deadlines").workers(1).shards(16).without_cache()).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    client.put("/v1/collections/c/namespaces/free/entries/k", &json!({"vector": [1, 1]})).await.expect(201);
+
+    let (locked_shard, _) = shard_of(&client, "c", "locked").await;
+    assert_ne!(shard_of(&client, "c", "free").await.0, locked_shard);
+    let locker = SqlSession::open(&cluster.layout().workers[0].owner_dsn()).await;
+    locker.run("set idle_in_transaction_session_timeout = 0").await;
+    locker.run(&format!("begin; lock table s{locked_shard:04}_g1.c")).await;
+
+    // Each wave of locked searches ends shortly before its deadline.
+    let search = |namespace: &str| json!({"vector": [1, 0], "namespaces": [namespace]});
+    let mut searches = vec![search("locked"); 2 * CONCURRENT_SEARCHES];
+    searches.push(search("free"));
+
+    let response = client.post("/v1/collections/c/search/batch", &json!({"searches": searches})).await;
+    let answers = response.expect(200).json()["answers"].take();
+    assert!(answers[0]["problem"].is_object(), "{answers}");
+    assert_eq!(answers[2 * CONCURRENT_SEARCHES]["answer"]["hits"][0]["key"], "k", "{answers}");
+
+    locker.run("rollback").await;
+    cluster.finish(&["a search in a batch failed"]).await;
 }
 
 /// Writes batches that each span nearly all shards. Returns the IDs in the order of `metadata.n`.

@@ -76,7 +76,8 @@ pub(crate) async fn explain(
 ///
 /// Each search succeeds or fails independently, and has either an `answer` or a `problem` in the
 /// response. Each search counts against the API key's rate limit. The whole batch fails if its
-/// results exceed the key's share of memory.
+/// results exceed the key's share of memory. Without `X-Timeout-Ms`, each search has the default
+/// deadline from its own start.
 #[utoipa::path(post, path = "/v1/collections/{c}/search/batch", tag = "search", params(("c" = CollectionName, Path)),
     request_body = SearchBatchRequest,
     responses((status = 200, description = "The results, in request order", body = SearchBatchResponse)))]
@@ -107,7 +108,8 @@ pub(crate) async fn batch(
             rejection.count(&app.metrics);
             return Ok(SearchBatchItem { answer: None, problem: Some(rejection.to_problem()) });
         }
-        run_batch_item(app, collection, &request, options).await
+
+        run_batch_item(app, collection, &request, &options.for_next_part(app)).await
     };
 
     let answers = stream::iter(searches.into_iter().enumerate())
