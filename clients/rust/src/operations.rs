@@ -16,6 +16,9 @@ use atoll_proto::api::search::{SearchRequest, SearchResponse};
 use atoll_proto::api::update::{UpdateEntriesRequest, UpdateResponse};
 use atoll_proto::{CollectionName, CollectionSettings, EntryKey, MoveId, Namespace, ShardId};
 
+/// A namespace's delete is repeated this many times in a row if its first transaction has an unknown outcome.
+const MAX_DELETE_RETRIES: u32 = 5;
+
 /// Typed operations. Each can fail with any [`Error`]; notable cases are listed with the method.
 impl Client {
     /// Lists all collections.
@@ -136,6 +139,7 @@ impl Client {
     ) -> Result<DeleteResponse, Error> {
         let path = path::namespace(collection, namespace);
         let mut deleted = 0;
+        let mut unknown_outcomes = 0;
 
         loop {
             match self.delete(&path).await {
@@ -145,7 +149,13 @@ impl Client {
                 }
                 Err(Error::Api(error)) if error.is(ProblemCode::DeleteIncomplete) => {
                     deleted += error.deleted.unwrap_or(0);
+                    unknown_outcomes = 0;
                     on_progress(deleted);
+                }
+                Err(Error::Api(error))
+                    if error.is(ProblemCode::WriteOutcomeUnknown) && unknown_outcomes < MAX_DELETE_RETRIES =>
+                {
+                    unknown_outcomes += 1;
                 }
                 Err(error) => return Err(error),
             }
