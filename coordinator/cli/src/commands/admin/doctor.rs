@@ -40,7 +40,9 @@ pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), Comma
 
     let problem_count = findings.iter().filter(|finding| finding.severity != Severity::Info).count();
     if problem_count == 0 {
-        print_stderr(output.green("nothing is wrong"));
+        let summary =
+            if findings.is_empty() { "nothing is wrong" } else { "nothing is wrong; the findings are advice" };
+        print_stderr(output.green(summary));
         return Ok(());
     }
 
