@@ -1,20 +1,28 @@
-"""Draws throughput against the number of workers as SVG."""
+"""Draws throughput against the number of workers, and time series, as SVG."""
 
 WIDTH, HEIGHT = 320, 280
 LEFT, RIGHT, TOP, BOTTOM = 55, 290, 40, 230
 COLOR = "#0072b2"
+SERIES_COLORS = [COLOR, "#d55e00", "#009e73", "#cc79a7"]
 
 
 def draw(curves):
     """Returns one panel per curve. `curves` maps a title to (workers, throughput) pairs in order."""
-    panels = [
-        f'<g transform="translate({position * WIDTH})">\n{panel(title, points)}\n</g>'
-        for position, (title, points) in enumerate(curves.items())
-    ]
+    panels = [panel(title, points) for title, points in curves.items()]
+    return document("Throughput against the number of workers. Dashed lines show linear scaling.", panels)
+
+
+def draw_series(description, x_label, charts):
+    """Returns one panel per chart. `charts` maps a title to named series, whose values are at x = 0, 1, 2…"""
+    return document(description, [series_panel(title, x_label, series) for title, series in charts.items()])
+
+
+def document(description, panels):
+    panels = [f'<g transform="translate({position * WIDTH})">\n{body}\n</g>' for position, body in enumerate(panels)]
     return "\n".join([
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH * len(curves)} {HEIGHT}" '
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH * len(panels)} {HEIGHT}" '
         'font-family="sans-serif" font-size="11" text-anchor="middle">',
-        "<title>Throughput against the number of workers. Dashed lines show linear scaling.</title>",
+        f"<title>{description}</title>",
         '<rect width="100%" height="100%" fill="white"/>',
         *panels,
         "</svg>\n",
@@ -47,4 +55,33 @@ def panel(title, points):
         parts.append(f'<circle cx="{x(workers)}" cy="{y(throughput)}" r="3.5" fill="{COLOR}"/>')
         parts.append(f'<text {position} dy="-8" fill="{COLOR}">{throughput / first:.1f}&#215;</text>')
         parts.append(f'<text x="{x(workers)}" y="{BOTTOM + 16}">{workers}</text>')
+    return "\n".join(parts)
+
+
+def series_panel(title, x_label, series):
+    last = max(map(len, series.values())) - 1
+    highest = max(map(max, series.values()))
+    decimals = 1 if highest < 40 else 0
+
+    def x(index):
+        return round(LEFT + (RIGHT - LEFT) * index / last, 1)
+
+    def y(value):
+        return round(BOTTOM - (BOTTOM - TOP) * value / highest, 1)
+
+    parts = [
+        f'<text x="{x(last / 2)}" y="18" font-size="13">{title}</text>',
+        f'<text x="{x(last / 2)}" y="{BOTTOM + 30}">{x_label}</text>',
+    ]
+    for tick in (highest * quarter / 4 for quarter in range(5)):
+        parts.append(f'<path d="M{LEFT} {y(tick)}H{RIGHT}" stroke="#ddd"/>')
+        parts.append(f'<text x="{LEFT - 6}" y="{y(tick)}" dy="4" text-anchor="end">{tick:,.{decimals}f}</text>')
+    for index in range(0, last + 1, max(1, last // 10)):
+        parts.append(f'<text x="{x(index)}" y="{BOTTOM + 16}">{index}</text>')
+
+    for position, ((name, values), color) in enumerate(zip(series.items(), SERIES_COLORS)):
+        line = " ".join(f"{x(index)},{y(value)}" for index, value in enumerate(values))
+        parts.append(f'<polyline points="{line}" fill="none" stroke="{color}" stroke-width="2"/>')
+        parts.append(f'<text x="{x(last * (position + 0.5) / len(series))}" y="{BOTTOM + 45}" fill="{color}">{name}</text>')
+
     return "\n".join(parts)

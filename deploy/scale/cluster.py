@@ -1,6 +1,7 @@
 """Generates a data set, and runs a temporary `atoll dev` cluster for it."""
 
 import json
+import os
 import random
 import signal
 import struct
@@ -67,7 +68,7 @@ class Cluster:
     """A running cluster with one coordinator."""
 
     def __init__(self, binary, directory, url):
-        self.binary, self.url = binary, url
+        self.binary, self.directory, self.url = binary, directory, url
         layout = json.loads((directory / "cluster.json").read_text())
         self.coordinator, self.workers = layout["coordinators"][0], layout["workers"]
 
@@ -79,15 +80,39 @@ class Cluster:
         return subprocess.run(self.command(*arguments), check=True, stdout=subprocess.PIPE, text=True).stdout
 
     def request(self, method, path, body=None, timeout_ms=TIMEOUT_MS):
-        """Returns the JSON response. With `timeout_ms=None`, the request has its default deadline."""
-        headers = {"Content-Type": "application/json"}
+        """Returns the JSON response."""
+        return json.loads(self.send(method, path, body, timeout_ms))
+
+    def send(self, method, path, body, timeout_ms):
+        """Returns the response's body. A string body is sent as it is. `timeout_ms=None` selects the default deadline."""
+        headers = {"Content-Type": "application/json", "Accept": "application/json, text/event-stream, */*"}
         if timeout_ms is not None:
             headers["X-Timeout-Ms"] = str(timeout_ms)
 
-        data = None if body is None else json.dumps(body).encode()
+        data = None if body is None else (body if isinstance(body, str) else json.dumps(body)).encode()
         request = urllib.request.Request(self.url + path, data, headers, method=method)
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=90) as response:
-            return json.load(response)
+            return response.read()
+
+    def cpu_seconds(self):
+        """Returns the CPU time of the coordinator, the agents and PostgreSQL, including ended backends."""
+        ticks = sum(sum(map(int, fields[11:15])) for _, fields in self.processes())
+        return ticks / os.sysconf("SC_CLK_TCK")
+
+    def processes(self):
+        """Yields each process's ID, and the fields of its `/proc/PID/stat` that follow the name."""
+        postmasters = {worker["postgres_pid"] for worker in self.workers}
+        roots = {self.coordinator["pid"], *postmasters, *(worker["agent_pid"] for worker in self.workers)}
+
+        for stat in Path("/proc").glob("[0-9]*/stat"):
+            try:
+                fields = stat.read_text().rpartition(") ")[2].split()
+            except OSError:
+                continue
+
+            pid = int(stat.parent.name)
+            if pid in roots or int(fields[1]) in postmasters:
+                yield pid, fields
 
     def load(self, data):
         """Imports a data set, and returns the seconds until it was indexed."""
@@ -98,14 +123,23 @@ class Cluster:
 
     def vacuum(self):
         """Does the maintenance after a load now, so that it does not run during a measurement."""
+        self.sql("vacuum analyze", "checkpoint")
+
+    def sql(self, *statements):
+        """Runs the statements on all workers at once, and returns each worker's output."""
         sessions = []
         for worker in self.workers:
             psql = Path(f"/proc/{worker['postgres_pid']}/exe").resolve().with_name("psql")
             port = worker["dsn"].rpartition(":")[2].partition("/")[0]
             dsn = f"host={worker['data_dir']}.sock port={port} user=atoll_owner dbname=atoll"
-            sessions.append(subprocess.Popen([psql, "-Xq", dsn, "-c", "vacuum analyze", "-c", "checkpoint"]))
-        if any([session.wait() for session in sessions]):
-            raise RuntimeError("VACUUM failed; see the output of psql above")
+            command = [psql, "-XAtq", dsn, *(f"--command={statement}" for statement in statements)]
+            sessions.append(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+
+        outputs = [session.communicate()[0] for session in sessions]
+        if any(session.returncode for session in sessions):
+            raise RuntimeError("a statement failed; see the output of psql above")
+
+        return outputs
 
     def bench_command(self, data, scenario, clients, seconds, warm_up):
         """Returns an `atoll-bench` command for one measurement. `DataSet.measured_load` reads its result."""

@@ -1,12 +1,11 @@
 """Measures what single requests cost in a cluster with many shards, namespaces and collections."""
 
 import json
-import os
 import random
+import re
 import subprocess
 import time
 import urllib.error
-from pathlib import Path
 
 from cluster import dev_cluster
 
@@ -15,10 +14,14 @@ PATH = f"/v1/collections/{COLLECTION}"
 NAMESPACES_PER_TENANT = 4
 ROWS_PER_NAMESPACE = 2
 ROUNDS = 3
-IDLE_SECONDS = 10
-# The agents count and index the loaded rows first.
-SETTLE_SECONDS = 30
+IDLE_SECONDS = 30
+# An agent that trains its inverted lists uses more than this.
+MAX_IDLE_CPUS = 0.5
+IDLE_TIMEOUT_SECONDS = 1_800
 PAGE = 1_000
+SEARCHES_PER_BATCH = 32
+# Matches a problem within a batch or a stream, and a tool's error.
+FAILED_PART = re.compile(rb'"retryable":|"isError":true')
 
 
 def measure(args, report):
@@ -29,15 +32,13 @@ def measure(args, report):
         for number in range(args.collections):
             cluster.run("collection", "create", f"wide{number}", "--dimensions", args.dimensions, "--text-index")
 
-        started = time.monotonic()
+        before, started = cluster.cpu_seconds(), time.monotonic()
         load(cluster, tenants, args.dimensions, generator)
-        report.record("load_seconds", time.monotonic() - started)
+        cpu_ms_per_row = (cluster.cpu_seconds() - before) * 1_000 / (args.namespaces * ROWS_PER_NAMESPACE)
+        report.record("import", {"seconds": time.monotonic() - started, "cpu_ms_per_row": cpu_ms_per_row})
 
         cluster.vacuum()
-        time.sleep(SETTLE_SECONDS)
-        before = cpu_seconds(cluster)
-        time.sleep(IDLE_SECONDS)
-        report.record("idle_cpus", (cpu_seconds(cluster) - before) / IDLE_SECONDS)
+        report.record("idle_cpus", wait_until_idle(cluster))
 
         vector = random_vector(args.dimensions, generator)
         for kind, (action, body) in tenant_requests(vector).items():
@@ -51,6 +52,19 @@ def measure(args, report):
 
         if set(statuses) != {200}:
             raise RuntimeError("the idle cluster failed a request; see the statuses above")
+
+
+def wait_until_idle(cluster):
+    """Waits for the background work after an import, and returns the number of CPUs that remain busy."""
+    for _ in range(IDLE_TIMEOUT_SECONDS // IDLE_SECONDS):
+        before = cluster.cpu_seconds()
+        time.sleep(IDLE_SECONDS)
+
+        cpus = (cluster.cpu_seconds() - before) / IDLE_SECONDS
+        if cpus < MAX_IDLE_CPUS:
+            return cpus
+
+    raise RuntimeError("the cluster did not become idle")
 
 
 def namespaces_of(tenant):
@@ -97,13 +111,13 @@ def compare_scopes(cluster, action, body, tenants, seconds, generator):
     # The first round prepares the statements, and is not counted.
     for round_number in range(ROUNDS + 1):
         for name, scope in scopes.items():
-            before, end, sent = cpu_seconds(cluster), time.monotonic() + seconds, 0
+            before, end, sent = cluster.cpu_seconds(), time.monotonic() + seconds, 0
             while time.monotonic() < end:
                 cluster.request("POST", f"{PATH}/{action}", {**body, **scope(generator.randrange(tenants))})
                 sent += 1
 
             if round_number > 0:
-                cpu[name] += cpu_seconds(cluster) - before
+                cpu[name] += cluster.cpu_seconds() - before
                 requests[name] += sent
 
     cost = {name: cpu[name] / requests[name] * 1_000 for name in scopes}
@@ -115,6 +129,7 @@ def large_requests(vector, tenants):
     names = [namespaces_of(tenant)[0] for tenant in range(min(PAGE, tenants))]
     ids = [{"namespace": name, "key": "k0"} for name in names]
     search = {"vector": vector, "cache": "bypass"}
+    has_key = {"must": [{"field": "key", "eq": "k1"}]}
 
     return {
         "namespace_page": ("GET", f"{PATH}/namespaces?limit={PAGE}", None),
@@ -126,38 +141,47 @@ def large_requests(vector, tenants):
         "search_large_prefix": ("POST", f"{PATH}/search", {**search, "prefix": "org1"}),
         "search_many_names": ("POST", f"{PATH}/search", {**search, "namespaces": names}),
         "keyword_search_all": ("POST", f"{PATH}/search", {"text": "tea", "mode": "keyword", "all": True}),
+        "hybrid_search_all": ("POST", f"{PATH}/search", {**search, "text": "tea", "mode": "hybrid", "all": True}),
+        "filtered_search_all": ("POST", f"{PATH}/search", {**search, "all": True, "filter": has_key}),
+        "exact_search_all": ("POST", f"{PATH}/search", {**search, "all": True, "exact": True}),
+        "search_batch": search_batch({**search, "all": True}),
+        "hybrid_search_batch": search_batch({**search, "text": "tea", "mode": "hybrid", "all": True}),
+        "exact_search_batch": search_batch({**search, "all": True, "exact": True}),
+        "explain_all": ("POST", f"{PATH}/search/explain", {**search, "all": True}),
+        "recall": ("POST", f"{PATH}/recall", {}),
+        "mcp_search": tool_call("search_memories", vector=vector),
+        "mcp_list": tool_call("list_memories"),
+        "mcp_namespaces": tool_call("list_namespaces"),
+        "export_namespace": ("GET", f"{PATH}/export?namespace={names[0]}", None),
         "get_batch": ("POST", f"{PATH}/entries/get", {"ids": ids}),
         "write_batch": ("POST", f"{PATH}/entries", {"entries": [{**id, "vector": vector} for id in ids]}),
+        "delete_batch": ("POST", f"{PATH}/entries/delete", {"ids": ids}),
+        "describe_collection": ("GET", PATH, None),
+        "list_collections": ("GET", "/v1/collections", None),
+        **{name: ("GET", f"/v1/admin/{name}", None) for name in ("cluster", "shards", "groups", "builds", "findings")},
+        "rebalance_plan": ("POST", "/v1/admin/rebalance/plan", {}),
+        "create_collection": ("PUT", "/v1/collections/added", {"dimensions": len(vector)}),
+        "drop_collection": ("DELETE", "/v1/collections/added", None),
     }
 
 
+def search_batch(search):
+    return "POST", f"{PATH}/search/batch", {"searches": [search] * SEARCHES_PER_BATCH}
+
+
+def tool_call(name, **arguments):
+    params = {"name": name, "arguments": {"collection": COLLECTION, **arguments}}
+    return "POST", "/mcp", {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params}
+
+
 def measure_once(cluster, method, path, body):
-    """Sends one request with the default deadline. A batch with failed entries gets the status 207."""
-    before, started = cpu_seconds(cluster), time.monotonic()
+    """Sends one request with the default deadline. A response with a failed part gets the status 207."""
+    before, started = cluster.cpu_seconds(), time.monotonic()
     try:
-        response = cluster.request(method, path, body, timeout_ms=None)
-        status = 207 if response.get("failed") else 200
+        response = cluster.send(method, path, body, timeout_ms=None)
+        status = 207 if FAILED_PART.search(response) else 200
     except urllib.error.HTTPError as error:
         status = error.code
 
     seconds = time.monotonic() - started
-    return {"status": status, "ms": seconds * 1_000, "cpu_ms": (cpu_seconds(cluster) - before) * 1_000}
-
-
-def cpu_seconds(cluster):
-    """Returns the CPU time of the coordinator, the agents and PostgreSQL, including ended backends."""
-    roots = {cluster.coordinator["pid"]}
-    postmasters = {worker["postgres_pid"] for worker in cluster.workers}
-    roots |= postmasters | {worker["agent_pid"] for worker in cluster.workers}
-
-    ticks = 0
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        try:
-            fields = stat.read_text().rpartition(") ")[2].split()
-        except OSError:
-            continue
-
-        if int(stat.parent.name) in roots or int(fields[1]) in postmasters:
-            ticks += sum(map(int, fields[11:15]))
-
-    return ticks / os.sysconf("SC_CLK_TCK")
+    return {"status": status, "ms": seconds * 1_000, "cpu_ms": (cluster.cpu_seconds() - before) * 1_000}

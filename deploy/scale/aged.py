@@ -1,0 +1,209 @@
+"""Measures searches, disk and memory while a collection's rows are overwritten, expired and deleted."""
+
+import itertools
+import json
+import random
+import statistics
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import chart
+from cluster import dev_cluster
+
+PATH = "/v1/collections/aged"
+# The number of namespaces in each size class. Each class holds a third of the rows.
+NAMESPACE_COUNTS = {"large": 1, "medium": 10, "small": 200}
+BATCH_ENTRIES = 100
+WRITERS = 2
+TOPICS = 100
+SEGMENTS = 12
+VARIANTS = 16
+RECALL_QUERIES = 200
+# The pause for autovacuum and the agents after each round. It also makes the run outlast the 15 minutes
+# for which the keys of deleted entries are retained. Nothing is vacuumed manually.
+SETTLE_SECONDS = 100
+MIB = 1 << 20
+INDEX_BYTES_SQL = "select sum(pg_relation_size(indexrelid)) from pg_index"
+
+
+class Vectors:
+    """Generates distinct vectors in clusters, as JSON. Each joins random variants of its topic's segments."""
+
+    def __init__(self, dimensions):
+        self.generator = random.Random(1)
+        lengths = [len(range(segment, dimensions, SEGMENTS)) for segment in range(min(SEGMENTS, dimensions))]
+        self.topics = [[self.variants(length) for length in lengths] for _ in range(TOPICS)]
+
+    def variants(self, length):
+        gauss = self.generator.gauss
+        centre = [gauss(0, 1) for _ in range(length)]
+        return [",".join(f"{component + gauss(0, 1):.2f}" for component in centre) for _ in range(VARIANTS)]
+
+    def next(self):
+        choose = self.generator.choice
+        return f"[{','.join(map(choose, choose(self.topics)))}]"
+
+
+class Workload:
+    """Keeps each namespace at a constant number of live entries."""
+
+    def __init__(self, cluster, rows, dimensions):
+        self.cluster, self.vectors, self.generator = cluster, Vectors(dimensions), random.Random(2)
+        self.keys = {
+            f"{size}:{number}": [self.new_key() for _ in range(rows // len(NAMESPACE_COUNTS) // count)]
+            for size, count in NAMESPACE_COUNTS.items()
+            for number in range(count)
+        }
+
+    def new_key(self):
+        return f"{self.generator.getrandbits(128):032x}"
+
+    def run_on_all_entries(self, actions):
+        """Applies the actions in turn to random batches, which together cover each entry once."""
+        batches = []
+        for namespace, keys in self.keys.items():
+            self.generator.shuffle(keys)
+            batches += [(namespace, slice(start, start + BATCH_ENTRIES)) for start in range(0, len(keys), BATCH_ENTRIES)]
+        self.generator.shuffle(batches)
+
+        with ThreadPoolExecutor(WRITERS) as executor:
+            list(executor.map(lambda action, batch: action(*batch), itertools.cycle(actions), batches))
+
+    def overwrite(self, namespace, part, ttl_seconds=None):
+        entries = []
+        for key in self.keys[namespace][part]:
+            metadata = {"score": self.generator.randrange(1_000), "source": "chat"}
+            entry = {"namespace": namespace, "key": key, "value": key, "metadata": metadata, "ttl_seconds": ttl_seconds}
+            entries.append(f'{json.dumps(entry)[:-1]},"vector":{self.vectors.next()}}}')
+
+        response = self.cluster.request("POST", f"{PATH}/entries", f'{{"entries":[{",".join(entries)}]}}')
+        if response["failed"]:
+            raise RuntimeError(f"a write failed: {response['results'][0]}")
+
+    def expire(self, namespace, part):
+        self.overwrite(namespace, part, ttl_seconds=1)
+        self.replace(namespace, part)
+
+    def delete(self, namespace, part):
+        ids = [{"namespace": namespace, "key": key} for key in self.keys[namespace][part]]
+        self.cluster.request("POST", f"{PATH}/entries/delete", {"ids": ids})
+        self.replace(namespace, part)
+
+    def replace(self, namespace, part):
+        keys = self.keys[namespace]
+        keys[part] = [self.new_key() for _ in keys[part]]
+        self.overwrite(namespace, part)
+
+    def query(self, scope):
+        """Returns a search of all namespaces, or of a random one of a size class."""
+        search = {"vector": json.loads(self.vectors.next()), "cache": "bypass"}
+        if scope == "all":
+            return {**search, "all": True}
+
+        return {**search, "namespaces": [f"{scope}:{self.generator.randrange(NAMESPACE_COUNTS[scope])}"]}
+
+
+def measure(args, report):
+    with dev_cluster(args.atoll, args.port, args.workers, args.shards) as cluster:
+        cluster.run("collection", "create", "aged", "--dimensions", args.dimensions)
+        workload = Workload(cluster, args.rows, args.dimensions)
+        samples = report["samples"] = []
+
+        for number in range(args.rounds + 1):
+            actions = [workload.overwrite, workload.expire, workload.delete] if number else [workload.overwrite]
+            workload.run_on_all_entries(actions)
+
+            time.sleep(SETTLE_SECONDS)
+
+            is_compared = number in (0, args.rounds)
+            sample = {"searches": measure_searches(workload, args.seconds if is_compared else 2)}
+            sample.update(disk_mib=measure_disk(cluster), memory_mib=measure_memory(cluster))
+            if is_compared:
+                sample["recall"] = {scope: measure_recall(workload, scope) for scope in sample["searches"]}
+
+            samples.append(sample)
+            print(f"round {number}: {json.dumps(sample)}", flush=True)
+
+        rows, expected = cluster.request("POST", f"{PATH}/entries/count", {})["count"], sum(map(len, workload.keys.values()))
+        if rows != expected:
+            raise RuntimeError(f"the collection has {rows} entries instead of {expected}")
+
+    fresh, aged = samples[0]["searches"], samples[-1]["searches"]
+    report.record("cpu_ratio", {scope: aged[scope]["cpu_ms"] / fresh[scope]["cpu_ms"] for scope in fresh})
+    (args.output / "scaling-aged.svg").write_text(plot(samples))
+
+
+def measure_searches(workload, seconds):
+    """Returns the cost of a search in each scope. The scopes alternate, and their first turn is not counted."""
+    cluster, scopes = workload.cluster, [*NAMESPACE_COUNTS, "all"]
+    cpu_seconds, latencies = dict.fromkeys(scopes, 0.0), {scope: [] for scope in scopes}
+
+    for turn, scope in itertools.product(range(seconds + 1), scopes):
+        before, end, measured = cluster.cpu_seconds(), time.monotonic() + 1, []
+        while time.monotonic() < end:
+            body, started = json.dumps(workload.query(scope)), time.monotonic()
+            cluster.request("POST", f"{PATH}/search", body)
+            measured.append((time.monotonic() - started) * 1_000)
+
+        if turn > 0:
+            cpu_seconds[scope] += cluster.cpu_seconds() - before
+            latencies[scope] += measured
+
+    return {
+        scope: {"cpu_ms": cpu_seconds[scope] * 1_000 / len(measured), "median_ms": statistics.median(measured)}
+        for scope, measured in latencies.items()
+    }
+
+
+def measure_recall(workload, scope):
+    """Returns the mean recall@10 of the default profile, against exact searches."""
+
+    def hits(search):
+        response = workload.cluster.request("POST", f"{PATH}/search", search)
+        return {(hit["namespace"], hit["key"]) for hit in response["hits"]}
+
+    def recall(search):
+        exact = hits({**search, "exact": True})
+        return len(hits(search) & exact) / len(exact)
+
+    return statistics.mean(recall(workload.query(scope)) for _ in range(RECALL_QUERIES))
+
+
+def measure_disk(cluster):
+    """Returns the sizes of the databases' tables and indexes, of their WAL, and of Atoll's own files."""
+    sizes = {"tables": 0, "indexes": 0, "WAL": 0, "Atoll": 0}
+    for path in cluster.directory.rglob("*"):
+        kind = "WAL" if "pg_wal" in path.parts else "tables" if "postgres" in path.parts else "Atoll"
+        with suppress(OSError):
+            sizes[kind] += path.stat().st_blocks * 512 / MIB
+
+    sizes["indexes"] = sum(map(int, cluster.sql(INDEX_BYTES_SQL))) / MIB
+    sizes["tables"] -= sizes["indexes"]
+
+    return sizes
+
+
+def measure_memory(cluster):
+    """Returns the private resident memory. It excludes mapped files and PostgreSQL's fixed shared buffers."""
+    kinds = {cluster.coordinator["pid"]: "coordinator", **{worker["agent_pid"]: "agents" for worker in cluster.workers}}
+    sizes = {"PostgreSQL": 0, "agents": 0, "coordinator": 0}
+
+    for pid, _ in cluster.processes():
+        with suppress(OSError, IndexError):
+            kib = Path(f"/proc/{pid}/status").read_text().partition("RssAnon:")[2].split()[0]
+            sizes[kinds.get(pid, "PostgreSQL")] += int(kib) / 1_024
+
+    return sizes
+
+
+def plot(samples):
+    def series(field):
+        return {name: [sample[field][name] for sample in samples] for name in samples[0][field]}
+
+    labels = {"all": "all namespaces", "large": "large", "small": "small"}
+    latencies = {label: [sample["searches"][scope]["median_ms"] for sample in samples] for scope, label in labels.items()}
+    charts = {"Median search (ms)": latencies, "Disk (MiB)": series("disk_mib"), "Private memory (MiB)": series("memory_mib")}
+
+    return chart.draw_series("Latency, disk and memory of an aging collection", "times that each row was replaced", charts)
