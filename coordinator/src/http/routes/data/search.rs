@@ -15,7 +15,7 @@ use atoll_core::consistency::SessionToken;
 use atoll_fairness::MemorySize;
 use atoll_fairness::memory::Reservation;
 use atoll_proto::api::explain::{ExplainRequest, ExplainResponse};
-use atoll_proto::api::problem::Problem;
+use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::api::search::{
     SearchBatchItem, SearchBatchRequest, SearchBatchResponse, SearchRequest, SearchResponse,
 };
@@ -88,7 +88,7 @@ pub(crate) async fn batch(
     extensions: Extensions,
     body: JsonBody<SearchBatchRequest>,
 ) -> ApiResult<Response> {
-    let searches = body.value.searches;
+    let searches = &body.value.searches;
     if searches.len() > limits::MAX_BATCH_SEARCHES {
         let detail = format!("must contain at most {} searches, got {}", limits::MAX_BATCH_SEARCHES, searches.len());
         return Err(Problem::invalid("/searches", detail).into());
@@ -100,7 +100,7 @@ pub(crate) async fn batch(
 
     let app = &app;
     let options = &options;
-    let run = |(index, request): (usize, SearchRequest)| async move {
+    let run = |index: usize| async move {
         // The middleware has counted the first search.
         if index > 0
             && let Err(rejection) = check_rate_limit(app, caller)
@@ -109,19 +109,31 @@ pub(crate) async fn batch(
             return Ok(SearchBatchItem { answer: None, problem: Some(rejection.to_problem()) });
         }
 
-        run_batch_item(app, collection, &request, &options.for_next_part(app)).await
+        run_batch_item(app, collection, &searches[index], &options.for_next_part(app)).await
     };
 
-    let answers = stream::iter(searches.into_iter().enumerate())
-        .map(run)
-        .buffered(BATCH_CONCURRENCY)
-        .try_collect::<Vec<_>>()
-        .await?;
+    let mut answers: Vec<_> =
+        stream::iter(0..searches.len()).map(run).buffered(BATCH_CONCURRENCY).try_collect().await?;
+
+    // The batch's own searches may have caused an overload, so the rejected ones run again, one at a time.
+    // A second rejection shows that other requests are the cause.
+    for index in 0..answers.len() {
+        if is_overloaded(&answers[index]) {
+            answers[index] = run_batch_item(app, collection, &searches[index], &options.for_next_part(app)).await?;
+        }
+        if is_overloaded(&answers[index]) {
+            break;
+        }
+    }
 
     let session = merge_session_tokens(&options.session, &answers);
     let mut response = read_response(SearchBatchResponse { answers }).await?;
     session_token::set_if_absent(&mut response, &session);
     Ok(response)
+}
+
+fn is_overloaded(item: &SearchBatchItem) -> bool {
+    item.problem.as_ref().is_some_and(|problem| problem.code == ProblemCode::Overloaded)
 }
 
 /// Runs one search of a batch, and returns its response or its problem. A lack of memory is an error
