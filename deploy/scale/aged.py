@@ -10,11 +10,12 @@ from contextlib import suppress
 from pathlib import Path
 
 import chart
-from cluster import dev_cluster
+from cluster import PORTS_PER_CLUSTER, dev_cluster
 
 PATH = "/v1/collections/aged"
 # The number of namespaces in each size class. Each class holds a third of the rows.
 NAMESPACE_COUNTS = {"large": 1, "medium": 10, "small": 200}
+SCOPES = [*NAMESPACE_COUNTS, "all"]
 BATCH_ENTRIES = 100
 WRITERS = 2
 TOPICS = 100
@@ -24,6 +25,7 @@ RECALL_QUERIES = 200
 # The pause for autovacuum and the agents after each round. It also makes the run outlast the 15 minutes
 # for which the keys of deleted entries are retained. Nothing is vacuumed manually.
 SETTLE_SECONDS = 100
+SAMPLE_SECONDS = 2
 MIB = 1 << 20
 INDEX_BYTES_SQL = "select sum(pg_relation_size(indexrelid)) from pg_index"
 
@@ -107,54 +109,68 @@ class Workload:
 
 def measure(args, report):
     with dev_cluster(args.atoll, args.port, args.workers, args.shards) as cluster:
-        cluster.run("collection", "create", "aged", "--dimensions", args.dimensions)
-        workload = Workload(cluster, args.rows, args.dimensions)
+        workload = load(cluster, args)
         samples = report["samples"] = []
 
         for number in range(args.rounds + 1):
-            actions = [workload.overwrite, workload.expire, workload.delete] if number else [workload.overwrite]
-            workload.run_on_all_entries(actions)
-
+            if number > 0:
+                workload.run_on_all_entries([workload.overwrite, workload.expire, workload.delete])
             time.sleep(SETTLE_SECONDS)
 
-            is_compared = number in (0, args.rounds)
-            sample = {"searches": measure_searches(workload, args.seconds if is_compared else 2)}
-            sample.update(disk_mib=measure_disk(cluster), memory_mib=measure_memory(cluster))
-            if is_compared:
-                sample["recall"] = {scope: measure_recall(workload, scope) for scope in sample["searches"]}
+            [searches] = measure_searches([workload], SAMPLE_SECONDS)
+            samples.append({"searches": searches, "disk_mib": measure_disk(cluster), "memory_mib": measure_memory(cluster)})
+            print(f"round {number}: {json.dumps(samples[-1])}", flush=True)
 
-            samples.append(sample)
-            print(f"round {number}: {json.dumps(sample)}", flush=True)
+        (args.output / "scaling-aged.svg").write_text(plot(samples))
 
         rows, expected = cluster.request("POST", f"{PATH}/entries/count", {})["count"], sum(map(len, workload.keys.values()))
         if rows != expected:
             raise RuntimeError(f"the collection has {rows} entries instead of {expected}")
 
-    fresh, aged = samples[0]["searches"], samples[-1]["searches"]
-    report.record("cpu_ratio", {scope: aged[scope]["cpu_ms"] / fresh[scope]["cpu_ms"] for scope in fresh})
-    (args.output / "scaling-aged.svg").write_text(plot(samples))
+        report.record("recall", {scope: measure_recall(workload, scope) for scope in SCOPES})
+        report.record("cpu_ms", compare_with_fresh_data(workload, args))
 
 
-def measure_searches(workload, seconds):
-    """Returns the cost of a search in each scope. The scopes alternate, and their first turn is not counted."""
-    cluster, scopes = workload.cluster, [*NAMESPACE_COUNTS, "all"]
-    cpu_seconds, latencies = dict.fromkeys(scopes, 0.0), {scope: [] for scope in scopes}
+def load(cluster, args):
+    cluster.run("collection", "create", "aged", "--dimensions", args.dimensions)
+    workload = Workload(cluster, args.rows, args.dimensions)
+    workload.run_on_all_entries([workload.overwrite])
 
-    for turn, scope in itertools.product(range(seconds + 1), scopes):
-        before, end, measured = cluster.cpu_seconds(), time.monotonic() + 1, []
+    return workload
+
+
+def compare_with_fresh_data(workload, args):
+    """Returns the cost of a search on the aged cluster and on a new one. A machine's speed drifts too much
+    to compare the first sample with the last."""
+    with dev_cluster(args.atoll, args.port + PORTS_PER_CLUSTER, args.workers, args.shards) as cluster:
+        fresh_workload = load(cluster, args)
+        time.sleep(SETTLE_SECONDS)
+        fresh, aged = measure_searches([fresh_workload, workload], args.seconds)
+
+    costs = {scope: {"fresh": fresh[scope]["cpu_ms"], "aged": aged[scope]["cpu_ms"]} for scope in SCOPES}
+    return {scope: {**cost, "ratio": cost["aged"] / cost["fresh"]} for scope, cost in costs.items()}
+
+
+def measure_searches(workloads, seconds):
+    """Returns each workload's cost of a search in each scope. They alternate, and their first turn is not counted."""
+    cases = list(itertools.product(SCOPES, workloads))
+    cpu_seconds, latencies = dict.fromkeys(cases, 0.0), {case: [] for case in cases}
+
+    for turn, (scope, workload) in itertools.product(range(seconds + 1), cases):
+        before, end, measured = workload.cluster.cpu_seconds(), time.monotonic() + 1, []
         while time.monotonic() < end:
             body, started = json.dumps(workload.query(scope)), time.monotonic()
-            cluster.request("POST", f"{PATH}/search", body)
+            workload.cluster.request("POST", f"{PATH}/search", body)
             measured.append((time.monotonic() - started) * 1_000)
 
         if turn > 0:
-            cpu_seconds[scope] += cluster.cpu_seconds() - before
-            latencies[scope] += measured
+            cpu_seconds[scope, workload] += workload.cluster.cpu_seconds() - before
+            latencies[scope, workload] += measured
 
-    return {
-        scope: {"cpu_ms": cpu_seconds[scope] * 1_000 / len(measured), "median_ms": statistics.median(measured)}
-        for scope, measured in latencies.items()
-    }
+    def cost(case):
+        return {"cpu_ms": cpu_seconds[case] * 1_000 / len(latencies[case]), "median_ms": statistics.median(latencies[case])}
+
+    return [{scope: cost((scope, workload)) for scope in SCOPES} for workload in workloads]
 
 
 def measure_recall(workload, scope):

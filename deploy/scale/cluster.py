@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 COLLECTION = "scale"
+PORTS_PER_CLUSTER = 300
 QUERIES = 4_000
 TIMEOUT_MS = 60_000
 # Maps a random byte to the high byte of a float16 with a random sign and a magnitude of 1/16 to 1.

@@ -2,13 +2,12 @@
 
 import time
 
-from cluster import dev_cluster
+from cluster import PORTS_PER_CLUSTER, dev_cluster
 
 ROUNDS = 3
 WRITE_INTERVAL_SECONDS = 0.1
 # The agent first counts and indexes the new tables, and autovacuum analyzes the system catalogs.
 SETTLE_SECONDS = 75
-PORTS_PER_CLUSTER = 300
 
 
 def measure(args, report):
