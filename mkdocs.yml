@@ -131,6 +131,7 @@ nav:
       - explanation/catalog-recovery.md
       - explanation/point-in-time-recovery.md
       - explanation/scaling.md
+      - explanation/growth.md
       - explanation/security.md
       - explanation/comparison.md
       - explanation/adr/index.md
