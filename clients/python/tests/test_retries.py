@@ -77,12 +77,11 @@ def test_incomplete_delete_by_filter_resumes_after_the_reported_key(
     connect: Connect, proxy: Proxy, shared_collection: str, namespace: str
 ) -> None:
     notes = connect(proxy.url, retries=0).collection(shared_collection)
-    for key in ("a &", "a &b"):
-        notes.put(namespace, key, vector=None, tags=["old"])
-    incomplete = {**problem(504, "delete-incomplete"), "deleted": 0, "resume_after": "a &"}
+    incomplete = {**problem(504, "delete-incomplete"), "deleted": 0, "resume_after": "0.a &"}
     proxy.faults.append(lambda _: httpx.Response(504, json=incomplete))
-    assert notes.delete_where(namespace, {"must": [{"field": "tags", "any": ["old"]}]}) == 1
-    assert notes.get(namespace, "a &") is not None
+    notes.delete_where(namespace, {"must": [{"field": "tags", "any": ["old"]}]})
+    queries = [dict(request.url.params) for request in proxy.requests[-2:]]
+    assert queries == [{}, {"resume_after": "0.a &"}]
 
 
 def test_unknown_outcome_is_resolved_with_its_key(
