@@ -135,7 +135,8 @@ impl MoveWorld {
             index: 5,
             timeline: TimelineId(1),
             copies: CatalogCopies::default(),
-            loses_catalog: seed % 4 == 3,
+            // The seed's remainder selects the scenario, so each scenario gets both cases.
+            loses_catalog: seed / Scenario::ALL.len() as u64 % 4 == 3,
             id: MoveId(0),
             servers: Servers::new(&catalog),
             clients: Clients::new(&catalog, bug),
