@@ -58,7 +58,7 @@ fn response() -> SearchResponse {
         "plan": {"profile": "balanced", "ef": null, "overfetch": 2.0, "candidates": 1,
                  "strategies": {"exact": 1, "quantized": 0, "hnsw": 0, "exact_fallback": 0}},
         "catalog_version": 5, "cache": "miss", "session": null,
-        "timings": {"total_ms": 9.0, "fanout_ms": 8.0, "slowest_shard_ms": 7.0, "merge_ms": 0.1}, "explain": null}))
+        "timings": {"total_ms": 9e9, "fanout_ms": 8.0, "slowest_shard_ms": 7.0, "merge_ms": 0.1}, "explain": null}))
     .unwrap()
 }
 
@@ -106,7 +106,7 @@ fn hit_returns_the_response_with_its_own_timings() {
     let hit = fixture.get(fixture.lookup(&json!({})).unwrap(), &no_session).unwrap();
     let SearchResponse { cache, timings, .. } = &hit;
     assert_eq!((*cache, timings.fanout_ms, timings.slowest_shard_ms), (CacheOutcome::Hit, 0.0, 0.0));
-    assert!(timings.total_ms < 9.0);
+    assert_ne!(timings.total_ms, response().timings.total_ms);
     assert_eq!(SearchResponse { cache: CacheOutcome::Miss, timings: response().timings, ..hit }, response());
     assert_eq!((fixture.metrics.cache_hits.get(), fixture.metrics.cache_misses.get()), (1, 1));
     assert!((400..2_000).contains(&fixture.cache.bytes()), "{}", fixture.cache.bytes());

@@ -45,7 +45,9 @@ async fn worker_recovers_after_its_address_led_to_another_worker() {
     server.switch_to(Some(local_address(&cluster, SERVER_PORT_OFFSET)));
     findings::wait_for_none(&client).await;
     client.post("/v1/collections/c/entries/count", &json!({})).await.expect(200);
-    cluster.finish(&WORKER_LOSS_LOGS).await;
+
+    // A poll can reach the restarted coordinator before it has caught up with the catalog.
+    cluster.finish(&[&WORKER_LOSS_LOGS[..], &[r#""code":"no-leader""#]].concat()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
