@@ -79,7 +79,13 @@ async fn estimate_is_close_to_the_compacted_size_for_every_row_layout() {
         sql::rows(&dsn, &fill_sql(&current_schema(&client).await, "e", dimensions, rows, "'n' || i % 5 / 4")).await;
         client.delete("/v1/collections/e/namespaces/n0").await.expect(200);
 
-        let before = wait_for_rows(&client, rows / 5).await;
+        // The estimate follows PostgreSQL's cumulative statistics, so it can lag behind the row count.
+        let before = poll::until("an estimate that includes the deletes", TIMEOUT, async || {
+            let shard = wait_for_rows(&client, rows / 5).await;
+            let is_mostly_free = shard.reclaimable_bytes.unwrap() > shard.bytes.unwrap() / 3 * 2;
+            if is_mostly_free { Ok(shard) } else { Err(format!("{shard:?}")) }
+        })
+        .await;
         let estimate = before.bytes.unwrap() - before.reclaimable_bytes.unwrap();
         ReshardRequest::compact(0).run(&client).await;
         reshard::wait_for_cleanup(&cluster, &client).await;
