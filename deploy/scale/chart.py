@@ -34,19 +34,7 @@ def panel(title, points):
     linear = first * max_workers / first_workers
     highest = max(linear, *(throughput for _, throughput in points))
 
-    def x(workers):
-        return round(LEFT + (RIGHT - LEFT) * workers / max_workers, 1)
-
-    def y(throughput):
-        return round(BOTTOM - (BOTTOM - TOP) * throughput / highest, 1)
-
-    parts = [
-        f'<text x="{x(max_workers / 2)}" y="18" font-size="13">{title}</text>',
-        f'<text x="{x(max_workers / 2)}" y="{BOTTOM + 34}">workers (dashed: linear scaling)</text>',
-    ]
-    for tick in (highest * quarter / 4 for quarter in range(5)):
-        parts.append(f'<path d="M{LEFT} {y(tick)}H{RIGHT}" stroke="#ddd"/>')
-        parts.append(f'<text x="{LEFT - 6}" y="{y(tick)}" dy="4" text-anchor="end">{tick:,.0f}</text>')
+    x, y, parts = axes(title, "workers (dashed: linear scaling)", max_workers, highest)
     parts.append(f'<path d="M{LEFT} {BOTTOM}L{RIGHT} {y(linear)}" stroke="#888" stroke-dasharray="4"/>')
     line = " ".join(f"{x(workers)},{y(throughput)}" for workers, throughput in points)
     parts.append(f'<polyline points="{line}" fill="none" stroke="{COLOR}" stroke-width="2"/>')
@@ -61,27 +49,35 @@ def panel(title, points):
 def series_panel(title, x_label, series):
     last = max(map(len, series.values())) - 1
     highest = max(map(max, series.values()))
-    decimals = 1 if highest < 40 else 0
 
-    def x(index):
-        return round(LEFT + (RIGHT - LEFT) * index / last, 1)
-
-    def y(value):
-        return round(BOTTOM - (BOTTOM - TOP) * value / highest, 1)
-
-    parts = [
-        f'<text x="{x(last / 2)}" y="18" font-size="13">{title}</text>',
-        f'<text x="{x(last / 2)}" y="{BOTTOM + 30}">{x_label}</text>',
-    ]
-    for tick in (highest * quarter / 4 for quarter in range(5)):
-        parts.append(f'<path d="M{LEFT} {y(tick)}H{RIGHT}" stroke="#ddd"/>')
-        parts.append(f'<text x="{LEFT - 6}" y="{y(tick)}" dy="4" text-anchor="end">{tick:,.{decimals}f}</text>')
+    x, y, parts = axes(title, x_label, last, highest)
     for index in range(0, last + 1, max(1, last // 10)):
         parts.append(f'<text x="{x(index)}" y="{BOTTOM + 16}">{index}</text>')
 
     for position, ((name, values), color) in enumerate(zip(series.items(), SERIES_COLORS)):
         line = " ".join(f"{x(index)},{y(value)}" for index, value in enumerate(values))
         parts.append(f'<polyline points="{line}" fill="none" stroke="{color}" stroke-width="2"/>')
-        parts.append(f'<text x="{x(last * (position + 0.5) / len(series))}" y="{BOTTOM + 45}" fill="{color}">{name}</text>')
+        parts.append(f'<text x="{x(last * (position + 0.5) / len(series))}" y="{BOTTOM + 47}" fill="{color}">{name}</text>')
 
     return "\n".join(parts)
+
+
+def axes(title, x_label, max_x, max_y):
+    """Returns the functions that map values to coordinates, and the elements of the titles and the grid."""
+
+    def x(value):
+        return round(LEFT + (RIGHT - LEFT) * value / max_x, 1)
+
+    def y(value):
+        return round(BOTTOM - (BOTTOM - TOP) * value / max_y, 1)
+
+    decimals = 1 if max_y < 40 else 0
+    parts = [
+        f'<text x="{x(max_x / 2)}" y="18" font-size="13">{title}</text>',
+        f'<text x="{x(max_x / 2)}" y="{BOTTOM + 34}">{x_label}</text>',
+    ]
+    for tick in (max_y * quarter / 4 for quarter in range(5)):
+        parts.append(f'<path d="M{LEFT} {y(tick)}H{RIGHT}" stroke="#ddd"/>')
+        parts.append(f'<text x="{LEFT - 6}" y="{y(tick)}" dy="4" text-anchor="end">{tick:,.{decimals}f}</text>')
+
+    return x, y, parts
