@@ -41,7 +41,7 @@ def free_port():
         return listener.getsockname()[1]
 
 
-def docker(*arguments, must_succeed=True):
+def docker(*arguments, must_succeed=True, timeout_seconds=COMMAND_TIMEOUT_SECONDS):
     """Runs a Docker command. Returns its output, or if not `must_succeed`, whether it succeeded."""
     result = subprocess.run(
         ["docker", *arguments],
@@ -49,7 +49,7 @@ def docker(*arguments, must_succeed=True):
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=COMMAND_TIMEOUT_SECONDS,
+        timeout=timeout_seconds,
         check=False,
     )
     if not must_succeed:
