@@ -41,13 +41,15 @@ COPY coordinator /coordinator
 COPY worker-agent /worker-agent
 
 # Build on an older Debian than the runtime images, because a binary runs on a newer glibc but not
-# on an older one.
+# on an older one. If RUST_IMAGE already has both binaries in /binaries, nothing is compiled. A
+# separate stage could not achieve that, because only BuildKit skips unused stages.
 FROM ${RUST_IMAGE} AS build
 ARG CARGO_PROFILE=fast
 WORKDIR /src
 # Build the dependencies against stub crates first, so that a source change does not recompile them.
 COPY --from=manifests / .
-RUN for crate in proto common text clients/rust coordinator coordinator/cli coordinator/core \
+RUN [ ! -d /binaries ] || exit 0; \
+    for crate in proto common text clients/rust coordinator coordinator/cli coordinator/core \
         coordinator/fairness coordinator/postgres coordinator/raft worker-agent worker-agent/index bench tests; do \
         mkdir -p "$crate/src" \
             && echo '//! Stub.' > "$crate/src/lib.rs" \
@@ -57,7 +59,8 @@ RUN for crate in proto common text clients/rust coordinator coordinator/cli coor
 COPY --from=sources / .
 # Touch the sources, because Cargo compares modification times and they may be older than the stubs.
 # Delete the target directory, which would add about 1 GB to each build's layer.
-RUN find proto common text clients coordinator worker-agent -name '*.rs' -exec touch {} + \
+RUN [ ! -d /binaries ] || exit 0; \
+    find proto common text clients coordinator worker-agent -name '*.rs' -exec touch {} + \
     && CARGO_INCREMENTAL=0 cargo build --locked --profile "$CARGO_PROFILE" --package atoll --package atoll-agent --bins \
     && install -D -t /binaries target/*/atoll target/*/atoll-agent \
     && rm -rf target

@@ -12,6 +12,12 @@ from checks import check, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 ALL_PROFILES = ["--profile", "more-workers", "--profile", "sample", "--profile", "monitoring"]
+# Takes the place of the Rust image if ATOLL_TEST_BINARIES names a directory with both binaries.
+BINARIES_IMAGE = "atoll-binaries:test"
+BINARIES_DOCKERFILE = """
+FROM debian:bookworm-slim
+COPY atoll atoll-agent /binaries/
+"""
 STARTUP_TIMEOUT_SECONDS = 240
 # Much longer than the coordinator's default deadline of 5 s.
 REQUEST_TIMEOUT_SECONDS = 15
@@ -56,6 +62,12 @@ def docker(*arguments, must_succeed=True, timeout_seconds=COMMAND_TIMEOUT_SECOND
         return result.returncode == 0
     check(result.returncode == 0, f"docker {' '.join(arguments)} exited with {result.returncode}:\n{result.stdout}")
     return result.stdout
+
+
+def build_binaries_image(directory):
+    subprocess.run([ROOT / "deploy" / "test" / "base-images", "debian:bookworm-slim"], check=True)
+    command = ["docker", "build", "--quiet", "--tag", BINARIES_IMAGE, "--file=-", directory]
+    subprocess.run(command, input=BINARIES_DOCKERFILE, text=True, check=True)
 
 
 class Cluster:
@@ -150,6 +162,9 @@ class TemporaryCluster(Cluster):
             "ATOLL_PORT": str(self.port),
             "ATOLL_ADDRESS": "127.0.0.1",
         }
+        self.binaries_dir = os.environ.get("ATOLL_TEST_BINARIES")
+        if self.binaries_dir:
+            overrides["RUST_IMAGE"] = BINARIES_IMAGE
         self.environment = {**os.environ, **overrides, **(environment or {})}
         self.compose_command = [*find_compose()]
         for file in (ROOT / "deploy" / "compose.yaml", *extra_files):
@@ -170,7 +185,9 @@ class TemporaryCluster(Cluster):
         return result.stdout
 
     def build(self, *services):
-        subprocess.run([ROOT / "deploy" / "test" / "base-images"], check=True)
+        if self.binaries_dir:
+            build_binaries_image(self.binaries_dir)
+        subprocess.run([ROOT / "deploy" / "test" / "base-images"], env=self.environment, check=True)
         self.compose("build", *services)
 
     def save_logs(self):
