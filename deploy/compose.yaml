@@ -10,6 +10,8 @@
 #   docker compose -f deploy/compose.yaml down                          stop, and keep the data
 #   docker compose -f deploy/compose.yaml down --volumes                stop, and delete the data
 
+# Only one service builds each image, because Compose would repeat the build for every service with
+# a `build` section. The other services that use the image depend on that service.
 x-build-arguments: &build-arguments
   RUST_IMAGE: ${RUST_IMAGE}
   BASE_IMAGE: ${BASE_IMAGE}
@@ -33,11 +35,7 @@ x-container-defaults: &container-defaults
 x-atoll-image: &atoll-image
   <<: *container-defaults
   image: atoll-coordinator:${ATOLL_TAG}
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
-    target: coordinator
-    args: *build-arguments
+  pull_policy: never
 
 x-coordinator: &coordinator
   <<: *atoll-image
@@ -52,14 +50,13 @@ x-coordinator-environment: &coordinator-environment
   # The coordinators to contact on the first start. Ignored once the data directory is initialized.
   ATOLL__CLUSTER__JOIN: http://coordinator-1:7750,http://coordinator-2:7750,http://coordinator-3:7750
 
-x-worker: &worker
+x-worker-image: &worker-image
   <<: *container-defaults
   image: atoll-worker:${ATOLL_TAG}
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
-    target: worker
-    args: *build-arguments
+  pull_policy: never
+
+x-worker: &worker
+  <<: *worker-image
   mem_limit: ${ATOLL_WORKER_MEMORY}
   shm_size: ${ATOLL_WORKER_SHARED_MEMORY}
   # PostgreSQL writes a checkpoint when it stops.
@@ -67,6 +64,7 @@ x-worker: &worker
   networks: [cluster]
   depends_on:
     secrets: {condition: service_completed_successfully}
+    check-postgres: {condition: service_completed_successfully}
 
 x-worker-environment: &worker-environment
   RUST_LOG: ${ATOLL_LOG}
@@ -76,12 +74,30 @@ services:
   # Generates the secrets on the first start. Existing secrets are left unchanged.
   secrets:
     <<: *atoll-image
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
+      target: coordinator
+      args: *build-arguments
     entrypoint: make-secrets
     command: []
     restart: "no"
     network_mode: none
     healthcheck: {disable: true}
     volumes: ["secrets:/run/atoll"]
+
+  # Builds the workers' image, checks its PostgreSQL and pgvector, and exits.
+  check-postgres:
+    <<: *worker-image
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
+      target: worker
+      args: *build-arguments
+    command: [pg, --no-fetch]
+    restart: "no"
+    network_mode: none
+    healthcheck: {disable: true}
 
   # Bootstraps a new cluster if its volume is empty. If only this volume is lost, replace
   # ATOLL__CLUSTER__BOOTSTRAP with the other coordinators' ATOLL__CLUSTER__JOIN before you start it.

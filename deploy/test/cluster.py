@@ -12,6 +12,8 @@ from checks import check, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 ALL_PROFILES = ["--profile", "more-workers", "--profile", "sample", "--profile", "monitoring"]
+# The services that build the images of these services.
+IMAGE_BUILDERS = {"coordinator-1": "secrets", "worker-1": "check-postgres"}
 # Takes the place of the Rust image if ATOLL_TEST_BINARIES names a directory with both binaries.
 BINARIES_IMAGE = "atoll-binaries:test"
 BINARIES_DOCKERFILE = """
@@ -185,10 +187,11 @@ class TemporaryCluster(Cluster):
         return result.stdout
 
     def build(self, *services):
+        """Builds the images of `services`, or by default of all services without a profile."""
         if self.binaries_dir:
             build_binaries_image(self.binaries_dir)
         subprocess.run([ROOT / "deploy" / "test" / "base-images"], env=self.environment, check=True)
-        self.compose("build", *services)
+        self.compose("build", *(IMAGE_BUILDERS.get(service, service) for service in services))
 
     def save_logs(self):
         self.log_path.parent.mkdir(exist_ok=True)
