@@ -66,9 +66,10 @@ RUN [ ! -d /binaries ] || exit 0; \
     && rm -rf target
 
 FROM ${BASE_IMAGE} AS coordinator
-# Hosted embedders, trace collectors and Redis servers have certificates from public CAs.
+# Hosted embedders, trace collectors and Redis servers have certificates from public CAs. `atoll sql`
+# runs psql.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates \
+    && apt-get install --yes --no-install-recommends ca-certificates postgresql-client \
     && rm -rf /var/lib/apt/lists/*
 # Both images use the same UID, because they share secret files that only the owner can read.
 RUN groupadd --gid 7700 atoll \

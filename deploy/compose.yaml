@@ -7,6 +7,7 @@
 #   docker compose -f deploy/compose.yaml --profile more-workers up -d  add workers 4 to 6
 #   docker compose -f deploy/compose.yaml --profile monitoring up -d    add Prometheus and Grafana
 #   docker compose -f deploy/compose.yaml exec coordinator-1 atoll status
+#   docker compose -f deploy/compose.yaml exec coordinator-1 atoll sql --namespace noun.animal
 #   docker compose -f deploy/compose.yaml down                          stop, and keep the data
 #   docker compose -f deploy/compose.yaml down --volumes                stop, and delete the data
 
