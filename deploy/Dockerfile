@@ -2,6 +2,7 @@
 #   coordinator   the `atoll` binary, which is both the server and the CLI
 #   worker        the agent, PostgreSQL and pgBackRest
 #   balancer      HAProxy
+#   embedder      the embedder of `atoll dev`, for text searches of the sample
 #   prometheus    Prometheus with Atoll's rules
 #
 # The build context is the repository root. This file must also build without BuildKit, so it uses
@@ -76,10 +77,10 @@ RUN groupadd --gid 7700 atoll \
     && useradd --uid 7700 --gid 7700 --no-create-home --home-dir /var/lib/atoll --shell /usr/sbin/nologin atoll \
     && install -d -o atoll -g atoll -m 0700 /var/lib/atoll /run/atoll
 COPY --from=build /binaries/atoll /usr/local/bin/
-COPY deploy/healthy deploy/make-secrets /usr/local/bin/
+COPY deploy/healthy deploy/load-sample deploy/make-secrets /usr/local/bin/
 COPY deploy/coordinator.toml /etc/atoll/
 # Set the modes explicitly, because they depend on the umask of the checkout.
-RUN chmod 0755 /usr/local/bin/healthy /usr/local/bin/make-secrets /etc/atoll && chmod 0644 /etc/atoll/*
+RUN chmod 0755 /usr/local/bin/* /etc/atoll && chmod 0644 /etc/atoll/*
 USER atoll
 EXPOSE 7700 7750
 HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["healthy", "7700", "/readyz", "\"reasons\":[]"]
@@ -133,6 +134,20 @@ HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["heal
 STOPSIGNAL SIGUSR1
 ENTRYPOINT ["haproxy"]
 CMD ["-db", "-f", "/etc/haproxy/haproxy.cfg"]
+
+# The model and ONNX Runtime are downloaded at the first start, so that the build does not depend on
+# Hugging Face.
+FROM ${BASE_IMAGE} AS embedder
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends ca-certificates python3 python3-pip \
+    && rm -rf /var/lib/apt/lists/* \
+    && install -d -o nobody -m 0755 /var/cache/atoll
+COPY coordinator/cli/src/dev/embedder/server.py /usr/local/lib/embedder.py
+RUN chmod 0644 /usr/local/lib/embedder.py
+USER nobody
+ENV ATOLL_CACHE_DIR=/var/cache/atoll PIP_NO_CACHE_DIR=1
+EXPOSE 7799
+ENTRYPOINT ["python3", "-I", "/usr/local/lib/embedder.py", "7799", "0.0.0.0"]
 
 FROM ${BASE_IMAGE} AS prometheus
 ARG PROMETHEUS_PACKAGE=prometheus

@@ -1,6 +1,6 @@
 # A cluster with one container per node: 3 coordinators behind a load balancer, and 3 workers, each
-# a PostgreSQL server with its agent. The settings are in .env in this directory. Works with Compose
-# v2 and docker-compose 1.29.
+# a PostgreSQL server with its agent. An embedder computes vectors from text. The settings are in
+# .env in this directory. Works with Compose v2 and docker-compose 1.29.
 #
 #   docker compose -f deploy/compose.yaml up                            start the cluster
 #   docker compose -f deploy/compose.yaml run --rm sample               load and search the sample
@@ -46,7 +46,13 @@ x-coordinator: &coordinator
   depends_on:
     secrets: {condition: service_completed_successfully}
 
+x-embedder-settings: &embedder-settings
+  ATOLL__EMBEDDERS__MINILM__URL: http://embedder:7799/v1/embeddings
+  ATOLL__EMBEDDERS__MINILM__MODEL: all-MiniLM-L6-v2
+  NO_PROXY: embedder
+
 x-coordinator-environment: &coordinator-environment
+  <<: *embedder-settings
   RUST_LOG: ${ATOLL_LOG}
   # The coordinators to contact on the first start. Ignored once the data directory is initialized.
   ATOLL__CLUSTER__JOIN: http://coordinator-1:7750,http://coordinator-2:7750,http://coordinator-3:7750
@@ -107,6 +113,7 @@ services:
     <<: *coordinator
     hostname: coordinator-1
     environment:
+      <<: *embedder-settings
       RUST_LOG: ${ATOLL_LOG}
       ATOLL__CLUSTER__BOOTSTRAP: "true"
       ATOLL__CLUSTER__SHARDS: ${ATOLL_SHARDS}
@@ -217,16 +224,35 @@ services:
     ports: ["${ATOLL_ADDRESS}:${ATOLL_PORT}:7700"]
     depends_on: [coordinator-1, coordinator-2, coordinator-3]
 
+  # Serves all-MiniLM-L6-v2, which it downloads at its first start. The cluster works without this
+  # service, except for requests that need a vector for a text.
+  embedder:
+    <<: *container-defaults
+    image: atoll-embedder:${ATOLL_TAG}
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
+      target: embedder
+      args: *build-arguments
+    hostname: embedder
+    mem_limit: ${ATOLL_EMBEDDER_MEMORY}
+    # The server exits when its standard input is closed.
+    stdin_open: true
+    networks: [clients]
+    volumes: ["embedder:/var/cache/atoll"]
+
   sample:
     <<: *atoll-image
     profiles: [sample]
-    command: sample
+    entrypoint: load-sample
+    command: []
     restart: "no"
     healthcheck: {disable: true}
     networks: [clients]
     environment: {ATOLL_URL: "http://balancer:7700", ATOLL_KEY: "${ATOLL_KEY:-}", NO_PROXY: balancer}
     depends_on:
       balancer: {condition: service_healthy}
+      embedder: {condition: service_started}
 
   prometheus:
     <<: *container-defaults
@@ -284,5 +310,6 @@ volumes:
   worker-4: {}
   worker-5: {}
   worker-6: {}
+  embedder: {}
   prometheus: {}
   grafana: {}

@@ -103,11 +103,12 @@ class Cluster:
         return sorted(name for name in names if name.startswith(prefix))
 
     def health(self):
+        """Returns the status of each running service that has a health check."""
         states = [
             (container["Config"]["Labels"]["com.docker.compose.service"], container["State"])
             for container in self.containers()
         ]
-        return {service: state.get("Health", {}).get("Status") for service, state in states}
+        return {service: state["Health"]["Status"] for service, state in states if "Health" in state}
 
     def wait_until_healthy(self, count):
         healthy = ["healthy"] * count

@@ -1,6 +1,9 @@
 """Serves all-MiniLM-L6-v2 as an OpenAI-compatible `/v1/embeddings` endpoint, for `atoll dev`.
 
-usage: server.py PORT
+usage: server.py PORT [ADDRESS]
+
+ADDRESS defaults to the loopback interface, because requests are not authenticated. The Compose
+cluster passes another one.
 
 The first run downloads the model and its runtime into Atoll's cache directory. Each line on stdout
 is a progress message, `ready`, or `error: REASON`. The server exits when stdin is closed.
@@ -53,7 +56,8 @@ def main():
             raise RuntimeError("Python 3.9 or newer is required")
         directory = cache_directory() / "embedder"
         sys.path.insert(0, str(install(directory)))
-        server = Server(int(sys.argv[1]), Model(directory))
+        address = sys.argv[2] if len(sys.argv) > 2 else "127.0.0.1"
+        server = Server(address, int(sys.argv[1]), Model(directory))
     except Exception as error:
         traceback.print_exc()
         report(f"error: {error}")
@@ -187,16 +191,16 @@ class Model:
 
 
 class Server(socketserver.ThreadingTCPServer):
-    """Listens on the loopback interface only, because requests are not authenticated."""
+    """Serves each connection in its own thread."""
 
     allow_reuse_address = True
     daemon_threads = True
     request_queue_size = 128
 
-    def __init__(self, port, model):
+    def __init__(self, address, port, model):
         self.model = model
         try:
-            super().__init__(("127.0.0.1", port), Handler)
+            super().__init__((address, port), Handler)
         except OSError as error:
             raise RuntimeError(f"failed to listen on port {port}: {error.strerror}") from error
 
