@@ -7,6 +7,7 @@ pub(crate) mod data;
 mod internal_listener;
 pub(crate) mod plan;
 pub(crate) mod poll;
+mod postgres;
 pub(crate) mod server;
 pub(crate) mod signals;
 pub(crate) mod sql;

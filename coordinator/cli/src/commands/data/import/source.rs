@@ -7,6 +7,7 @@ use super::table::{self, Cells, Record, Records, TabularInput};
 use super::upload::explain_input_error;
 use super::vector_file::VectorReader;
 use super::{ImportArgs, csv_file, parquet_file, postgres};
+use crate::commands::postgres::is_postgres_scheme;
 use crate::output::error::CommandError;
 use std::fs::File;
 use std::io::{self, BufRead};
@@ -236,7 +237,7 @@ async fn open_input(args: &ImportArgs) -> Result<Input, CommandError> {
     let name = args.source.to_string_lossy();
 
     match (name.split_once("://"), args.table.as_deref()) {
-        (Some((scheme, _)), _) if !postgres::is_postgres_scheme(scheme) => {
+        (Some((scheme, _)), _) if !is_postgres_scheme(scheme) => {
             usage("only postgres:// URLs are supported; download the file first")
         }
         (Some(_), None) => usage("pass --table with the table to copy, such as langchain_pg_embedding"),
