@@ -91,6 +91,7 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(sql::remove))
         .routes(routes!(sql::shards))
         .routes(routes!(sql::namespace_shards))
+        .routes(routes!(sql::reference_copy))
         .routes(routes!(service::healthz))
         .routes(routes!(service::readyz))
         .routes(routes!(service::version))

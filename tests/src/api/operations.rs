@@ -157,6 +157,7 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("post", "/v1/admin/sql/logins", Admin, No, no_body),
     op("delete", "/v1/admin/sql/logins/{login}", Admin, No, no_body),
     op("get", "/v1/sql/shards", Read, All, no_body),
+    op("get", "/v1/sql/reference", Read, All, no_body),
     op("get", "/v1/sql/namespaces/{ns}", Read, One, no_body),
 ];
 

@@ -27,7 +27,10 @@ pub(crate) fn required_access(method: &Method, route: Option<&str>, path: &str) 
     if matches!((method.as_str(), route), ("GET" | "HEAD", "/v1/aliases" | "/v1/aliases/{name}")) {
         return Some(KeyAccess::Read);
     }
-    if matches!((method.as_str(), route), ("GET" | "HEAD", "/v1/sql/shards" | "/v1/sql/namespaces/{ns}")) {
+    if matches!(
+        (method.as_str(), route),
+        ("GET" | "HEAD", "/v1/sql/shards" | "/v1/sql/reference" | "/v1/sql/namespaces/{ns}")
+    ) {
         return Some(KeyAccess::Read);
     }
 

@@ -17,6 +17,7 @@ use atoll_proto::api::sql::{
     CreateSqlLoginRequest, CreateSqlLoginResponse, PendingGroup, RemoveSqlLoginResponse, SqlLoginInfo, SqlLoginList,
     SqlShard, SqlShardList,
 };
+use atoll_proto::internal::agent::REFERENCE_SCHEMA;
 use atoll_proto::internal::sql_access::{ScramVerifier, SqlLogin};
 use atoll_proto::{Namespace, SqlLoginName, error_chain};
 use axum::extract::State;
@@ -134,22 +135,40 @@ pub(crate) async fn namespace_shards(
     shard_list(&app, routing.namespace_routes(&namespace))
 }
 
+/// Show where to query the reference collections with a SQL login.
+///
+/// This is the copy that serves reads. Other groups' copies may lack writes. `shard` has no meaning.
+/// The API key must cover all namespaces.
+#[utoipa::path(get, path = "/v1/sql/reference", tag = "sql",
+    responses((status = 200, description = "The reference collections' server and schema", body = SqlShard)))]
+pub(crate) async fn reference_copy(State(app): State<AppState>, options: RequestOptions) -> ApiResult<Json<SqlShard>> {
+    if !options.grant.covers(AccessScope::All) {
+        return Err(RequestError::NamespaceForbidden.into());
+    }
+
+    let routing = app.node.routing_table();
+    let route = routing.reference().ok_or(CommandRejection::NoActiveGroup)?;
+    Ok(Json(SqlShard { schema: REFERENCE_SCHEMA.to_owned(), ..sql_shard(&app, route) }))
+}
+
 fn shard_list(app: &AppState, routes: &[ShardRoute]) -> ApiResult<Json<SqlShardList>> {
     if routes.is_empty() {
         return Err(CommandRejection::NoActiveGroup.into());
     }
 
-    let tls = app.pools.uses_tls();
-    let shards = routes.iter().map(|route| SqlShard {
+    Ok(Json(SqlShardList { shards: routes.iter().map(|route| sql_shard(app, route)).collect() }))
+}
+
+fn sql_shard(app: &AppState, route: &ShardRoute) -> SqlShard {
+    SqlShard {
         shard: route.shard,
         group: route.group_name.to_string(),
         host: route.primary.postgres.host.clone(),
         port: route.primary.postgres.port,
         database: route.primary.postgres.database.clone(),
         schema: route.schema.to_string(),
-        tls,
-    });
-    Ok(Json(SqlShardList { shards: shards.collect() }))
+        tls: app.pools.uses_tls(),
+    }
 }
 
 /// Sends each group's primary its desired state, and returns the groups that have not applied the
