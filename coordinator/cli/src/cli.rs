@@ -105,7 +105,7 @@ pub(crate) enum Command {
     Get(data::entry::GetArgs),
     /// Search by text, by a vector or by a stored entry.
     Search(data::search::SearchArgs),
-    /// Query shards with read-only psql, and manage SQL logins.
+    /// Query shards with psql or from your own database, and manage SQL logins.
     Sql(Box<sql::SqlArgs>),
     /// Measure search recall and latency.
     Recall(data::recall::RecallArgs),

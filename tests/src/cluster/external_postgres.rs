@@ -43,18 +43,28 @@ impl ExternalPostgres {
     /// Creates and starts a server with an empty database `atoll`. The server uses the same
     /// binaries and Unix user as the cluster's first worker.
     pub async fn create(cluster: &Cluster, name: &str, port: u16) -> Self {
-        let server = Self::prepare_directory(cluster, name, port);
-        let password_file = server.password_file();
+        Self::prepare_directory(cluster, name, port).initialize().await
+    }
+
+    /// Like [`Self::create`], with the binaries in `bin_dir`.
+    pub async fn create_with_binaries(cluster: &Cluster, name: &str, port: u16, bin_dir: PathBuf) -> Self {
+        let mut server = Self::prepare_directory(cluster, name, port);
+        server.bin_dir = bin_dir;
+        server.initialize().await
+    }
+
+    async fn initialize(self) -> Self {
+        let password_file = self.password_file();
         std::fs::write(&password_file, PASSWORD).expect("failed to write the password file");
         std::fs::set_permissions(&password_file, Permissions::from_mode(0o600))
             .expect("failed to set the password file's mode");
-        chown(&password_file, Some(server.uid_gid.0), Some(server.uid_gid.1))
+        chown(&password_file, Some(self.uid_gid.0), Some(self.uid_gid.1))
             .expect("failed to change the password file's owner");
         let arguments = ["--username", SUPERUSER, "--auth", "scram-sha-256", "--pwfile"].map(OsStr::new);
-        server.run("initdb", &[&arguments[..], &[password_file.as_os_str(), OsStr::new("-D")]].concat());
-        server.start();
-        sql::rows(&server.dsn("postgres"), "create database atoll").await;
-        server
+        self.run("initdb", &[&arguments[..], &[password_file.as_os_str(), OsStr::new("-D")]].concat());
+        self.start();
+        sql::rows(&self.dsn("postgres"), "create database atoll").await;
+        self
     }
 
     /// Like [`Self::create`], but the user `atoll` owns the database. That user has only the privileges
@@ -191,6 +201,8 @@ impl ExternalPostgres {
     fn run(&self, program: &str, arguments: &[&OsStr]) {
         let mut command = Command::new(self.bin_dir.join(program));
         command.args(arguments).arg(&self.data_dir).current_dir("/").env("LC_ALL", "C").stdin(Stdio::null());
+        // libpq, which postgres_fdw uses, fails if it cannot look for a client certificate in the home directory.
+        command.env_remove("HOME");
         let current_uid = std::fs::metadata("/proc/self").expect("the tests require /proc").uid();
         if current_uid != self.uid_gid.0 {
             command.uid(self.uid_gid.0).gid(self.uid_gid.1);

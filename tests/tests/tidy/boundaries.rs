@@ -88,7 +88,11 @@ fn libraries_are_used_only_by_their_modules() {
     }
     assert_confined(RAFT, POSTGRES_DRIVER, &[]);
     assert_confined(CLI, &["axum::", "axum_", "redis::", "openraft::"], &[]);
-    assert_confined(CLI, POSTGRES_DRIVER, &["commands/postgres.rs", "commands/data/import/postgres.rs"]);
+    assert_confined(
+        CLI,
+        POSTGRES_DRIVER,
+        &["commands/postgres.rs", "commands/data/import/postgres.rs", "commands/sql/link/transaction.rs"],
+    );
     assert_confined(AGENT, &["axum"], &["http/"]);
     assert_confined(AGENT, POSTGRES_DRIVER, &["postgres/"]);
 }
@@ -98,7 +102,11 @@ fn sql_is_written_only_in_database_modules() {
     assert_confined(COORDINATOR, SQL_STATEMENTS, &[]);
     assert_confined(FAIRNESS, SQL_STATEMENTS, &[]);
     assert_confined(RAFT, SQL_STATEMENTS, &[]);
-    assert_confined(CLI, SQL_STATEMENTS, &["commands/postgres.rs", "commands/data/import/postgres.rs"]);
+    assert_confined(
+        CLI,
+        SQL_STATEMENTS,
+        &["commands/postgres.rs", "commands/data/import/postgres.rs", "commands/sql/link/transaction.rs"],
+    );
     assert_confined(
         AGENT,
         SQL_STATEMENTS,

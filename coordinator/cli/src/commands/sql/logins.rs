@@ -12,7 +12,7 @@ use atoll_proto::api::sql::{
     SqlLoginList,
 };
 
-/// Subcommands of `atoll sql`.
+/// The subcommands of `atoll sql` that manage logins.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum LoginCommand {
     /// Create a read-only SQL login and print its password, which cannot be shown again.
@@ -75,7 +75,7 @@ impl LoginCommand {
     }
 }
 
-fn parse_login_name(text: &str) -> Result<SqlLoginName, &'static str> {
+pub(super) fn parse_login_name(text: &str) -> Result<SqlLoginName, &'static str> {
     SqlLoginName::parse(text).ok().ok_or("expected 1 to 48 lowercase letters, digits or underscores, a letter first")
 }
 

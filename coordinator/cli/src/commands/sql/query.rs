@@ -76,7 +76,8 @@ impl QueryArgs {
             return self.execute(client, &self.psql(name, password), &mut signals, output).await;
         }
 
-        let CreateSqlLoginResponse { login, password, pending } = create_temporary_login(client).await?;
+        let CreateSqlLoginResponse { login, password, pending } =
+            create_login(client, "temp", Some(TEMPORARY_LOGIN_SECONDS)).await?;
         if let Err(error) = check_applied(&pending, "the temporary login cannot read everything yet") {
             print_stderr(format_args!("warning: {error}"));
         }
@@ -162,7 +163,7 @@ impl QueryArgs {
 }
 
 /// Repeats `attempt` while it fails transiently, until the timeout or a shutdown signal.
-async fn retry<T, F: Future<Output = Result<T, QueryError>>>(
+pub(super) async fn retry<T, F: Future<Output = Result<T, QueryError>>>(
     signals: &mut ShutdownSignals,
     attempt: impl Fn() -> F,
 ) -> Result<T, CommandError> {
@@ -170,7 +171,7 @@ async fn retry<T, F: Future<Output = Result<T, QueryError>>>(
     loop {
         let result = tokio::select! {
             result = Box::pin(attempt()) => result,
-            () = signals.recv() => return Err(CommandError::Interrupted("the query was stopped".to_owned())),
+            () = signals.recv() => return Err(CommandError::Interrupted("the command was stopped".to_owned())),
         };
 
         match result {
@@ -186,9 +187,13 @@ async fn retry<T, F: Future<Output = Result<T, QueryError>>>(
     }
 }
 
-async fn create_temporary_login(client: &Client) -> Result<CreateSqlLoginResponse, CommandError> {
-    let name = SqlLoginName::parse(&format!("temp_{:08x}", rand::random::<u32>())).expect("the name is valid");
-    let expires_in_seconds = Some(TEMPORARY_LOGIN_SECONDS);
+/// Creates a login whose name is `prefix` and a random suffix.
+pub(super) async fn create_login(
+    client: &Client,
+    prefix: &str,
+    expires_in_seconds: Option<u64>,
+) -> Result<CreateSqlLoginResponse, CommandError> {
+    let name = SqlLoginName::parse(&format!("{prefix}_{:08x}", rand::random::<u32>())).expect("the name is valid");
     let body = CreateSqlLoginRequest { name, all_namespaces: true, expires_in_seconds };
 
     let step = "pass --login with a login from `atoll sql grant`, or use an admin key".to_owned();

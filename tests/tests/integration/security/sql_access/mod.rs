@@ -4,6 +4,7 @@
 
 mod external_server;
 mod hostile;
+mod link;
 mod privileges;
 mod psql;
 mod topology;
