@@ -51,8 +51,8 @@ pub enum ServerTlsError {
     #[error("failed to run {}", path.display())]
     Run { path: PathBuf, source: io::Error },
     #[error(
-        "the PostgreSQL in {} was built without TLS support; set postgres.bin to your distribution's \
-         PostgreSQL, or remove postgres.tls",
+        "the PostgreSQL in {} was built without TLS support; set postgres.bin to one with TLS (see \
+         docs/how-to/install.md), or remove postgres.tls",
         bin.display()
     )]
     Unsupported { bin: PathBuf },
