@@ -29,7 +29,10 @@ use std::time::Instant;
 use tracing::Instrument;
 
 /// Maximum number of searches of one batch that run concurrently.
-const BATCH_CONCURRENCY: usize = 8;
+const MAX_BATCH_CONCURRENCY: usize = 8;
+/// The number of tables on one worker that a batch's concurrent searches may cover. More would not finish
+/// the batch sooner, and would bring each search closer to its deadline.
+const MAX_BATCH_TABLES_PER_WORKER: usize = 256;
 
 /// Find the nearest entries in one, several or all namespaces.
 #[utoipa::path(post, path = "/v1/collections/{c}/search", tag = "search", params(("c" = CollectionName, Path)),
@@ -112,16 +115,17 @@ pub(crate) async fn batch(
         run_batch_item(app, collection, &searches[index], &options.for_next_part(app)).await
     };
 
-    let mut answers: Vec<_> =
-        stream::iter(0..searches.len()).map(run).buffered(BATCH_CONCURRENCY).try_collect().await?;
+    let catalog = app.node.routing_table().catalog.clone();
+    let concurrency = batch_concurrency(searches, catalog.placements.len(), catalog.groups.len());
+    let mut answers: Vec<_> = stream::iter(0..searches.len()).map(run).buffered(concurrency).try_collect().await?;
 
-    // The batch's own searches may have caused an overload, so the rejected ones run again, one at a time.
-    // A second rejection shows that other requests are the cause.
+    // The batch's own searches may have caused an overload or a timeout, so those that failed run again, one
+    // at a time. A second failure shows that the cause is elsewhere.
     for index in 0..answers.len() {
-        if is_overloaded(&answers[index]) {
+        if may_be_due_to_load(&answers[index]) {
             answers[index] = run_batch_item(app, collection, &searches[index], &options.for_next_part(app)).await?;
         }
-        if is_overloaded(&answers[index]) {
+        if may_be_due_to_load(&answers[index]) {
             break;
         }
     }
@@ -132,8 +136,18 @@ pub(crate) async fn batch(
     Ok(response)
 }
 
-fn is_overloaded(item: &SearchBatchItem) -> bool {
-    item.problem.as_ref().is_some_and(|problem| problem.code == ProblemCode::Overloaded)
+/// Returns the number of searches to run at once. It is lower if one of them may cover many shards.
+fn batch_concurrency(searches: &[SearchRequest], shards: usize, groups: usize) -> usize {
+    let covered_shards =
+        |search: &SearchRequest| search.namespaces.as_ref().map_or(shards, |names| names.len().min(shards));
+    let tables_per_worker = searches.iter().map(covered_shards).max().unwrap_or(0).div_ceil(groups.max(1));
+
+    (MAX_BATCH_TABLES_PER_WORKER / tables_per_worker.max(1)).clamp(1, MAX_BATCH_CONCURRENCY)
+}
+
+fn may_be_due_to_load(item: &SearchBatchItem) -> bool {
+    let codes = [ProblemCode::Overloaded, ProblemCode::DeadlineExceeded, ProblemCode::ShardUnavailable];
+    item.problem.as_ref().is_some_and(|problem| codes.contains(&problem.code))
 }
 
 /// Runs one search of a batch, and returns its response or its problem. A lack of memory is an error
@@ -200,4 +214,23 @@ async fn run_search(
     app.metrics.search_results.with_label_values(&[scope]).inc_by(response.hits.len() as u64);
 
     Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn batch_runs_fewer_searches_at_once_if_one_covers_many_tables_per_worker() {
+        let one: SearchRequest = serde_json::from_value(json!({"namespaces": ["a"]})).unwrap();
+        let mixed = [one.clone(), serde_json::from_value(json!({"all": true})).unwrap()];
+
+        assert_eq!(batch_concurrency(&[one], 334, 3), MAX_BATCH_CONCURRENCY);
+        assert_eq!(batch_concurrency(&mixed, 334, 3), 2);
+        assert_eq!(batch_concurrency(&mixed, 334, 30), MAX_BATCH_CONCURRENCY);
+        assert_eq!(batch_concurrency(&mixed, 9_999, 1), 1);
+        assert_eq!(batch_concurrency(&[], 0, 0), MAX_BATCH_CONCURRENCY);
+    }
 }
