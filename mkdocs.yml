@@ -128,6 +128,7 @@ nav:
       - explanation/moves.md
       - explanation/resharding.md
       - explanation/failover.md
+      - explanation/replica-count.md
       - explanation/partitions.md
       - explanation/catalog-recovery.md
       - explanation/point-in-time-recovery.md

@@ -123,7 +123,7 @@ pub(crate) enum Command {
     /// List, show and cancel shard moves and resharding jobs.
     #[command(subcommand)]
     Move(admin::moves::MoveSubcommand),
-    /// List, fail over, drain and remove groups of workers.
+    /// List, resize, fail over, drain and remove groups of workers.
     #[command(subcommand)]
     Group(admin::groups::GroupCommand),
     /// Create, list and remove API keys.

@@ -233,6 +233,11 @@ impl AgentClient {
         self.client.put(agent_url, STATE_UPDATE_PATH, update, deadline).await
     }
 
+    /// Returns the member's report, even if it has no replication state yet.
+    pub async fn member_report(&self, agent_url: &str, deadline: Instant) -> Result<MemberReport, CallError> {
+        self.send(AgentRequest::get(agent_url, STATE_UPDATE_PATH), deadline).await
+    }
+
     async fn send<T: DeserializeOwned>(&self, request: AgentRequest, deadline: Instant) -> Result<T, CallError> {
         let Some(route_finder) = &self.route_finder else { return request.send(&self.client, deadline).await };
 

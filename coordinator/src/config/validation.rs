@@ -10,10 +10,6 @@ use std::net::IpAddr;
 /// One day. Bounds how long a cached result can miss writes made through other coordinators.
 const MAX_CACHE_TTL_SECONDS: u64 = 86_400;
 
-/// The maximum number of workers per group. More standbys would add cost to every write for little
-/// gain.
-const MAX_REPLICAS: u32 = 5;
-
 impl Config {
     /// Returns an error for the first invalid setting.
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
@@ -108,7 +104,7 @@ impl Config {
         if cluster.initial_groups == 0 || cluster.initial_groups > cluster.shards {
             return invalid("cluster.initial_groups", "must be at least 1 and at most cluster.shards");
         }
-        if !(1..=MAX_REPLICAS).contains(&cluster.replicas) {
+        if !(1..=limits::MAX_REPLICAS).contains(&cluster.replicas) {
             return invalid("cluster.replicas", "must be 1 to 5");
         }
 

@@ -4,7 +4,7 @@
 
 use super::routes::admin::{
     archive, cluster, credentials, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy,
-    rebalance_run, reshard, sql,
+    rebalance_run, replicas, reshard, sql,
 };
 use super::routes::data::{aliases, backup, collections, entries, import_export, namespaces, recall, search};
 use super::routes::service;
@@ -61,7 +61,7 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(groups::drain))
         .routes(routes!(groups::activate))
         .routes(routes!(groups::acknowledge_loss))
-        .routes(routes!(groups::remove))
+        .routes(routes!(replicas::resize, groups::remove))
         .routes(routes!(failover::failover))
         .routes(routes!(failover::accept_loss))
         .routes(routes!(cluster::shards))

@@ -107,7 +107,7 @@ pub(super) fn rejection_problem(rejection: &CommandRejection) -> Problem {
         CommandRejection::MoveInProgress { .. }
         | CommandRejection::MoveCleanupPending { .. }
         | CommandRejection::RebalanceInProgress { .. } => ProblemCode::MoveInProgress,
-        CommandRejection::StalePlan { .. } => ProblemCode::StalePlan,
+        CommandRejection::StalePlan { .. } | CommandRejection::MembersChanged { .. } => ProblemCode::StalePlan,
         CommandRejection::NoRebalance => ProblemCode::OperationNotFound,
         CommandRejection::NoSuchKey { .. } => ProblemCode::KeyNotFound,
         CommandRejection::SqlLoginTaken { .. } => ProblemCode::AlreadyExists,
@@ -140,6 +140,7 @@ pub(super) fn rejection_problem(rejection: &CommandRejection) -> Problem {
         // Retryable: the cluster is still being initialized.
         CommandRejection::NotInitialized => ProblemCode::NoLeader,
         CommandRejection::NoActiveGroup
+        | CommandRejection::ResizePending { .. }
         | CommandRejection::RestoreInProgress
         | CommandRejection::RestoredWorkerExpected { .. } => ProblemCode::ShardUnavailable,
         CommandRejection::AlreadyInitialized { .. }

@@ -277,11 +277,8 @@ fn parse_scope(add_error: &mut impl FnMut(&str, String), request: &SearchRequest
 /// worker have no standby, and ephemeral (unlogged) tables are not replicated.
 fn effective_consistency(request: &SearchRequest, collection_scope: &CollectionScope) -> Consistency {
     let is_replicated = collection_scope.collection.settings.durability != Durability::Ephemeral;
-    if is_replicated && collection_scope.routing.catalog.replicas() > 1 {
-        request.consistency
-    } else {
-        Consistency::Primary
-    }
+    let has_standbys = collection_scope.routing.catalog.groups.values().any(|group| group.members.len() > 1);
+    if is_replicated && has_standbys { request.consistency } else { Consistency::Primary }
 }
 
 fn max_staleness(request: &SearchRequest) -> Option<Duration> {

@@ -86,6 +86,19 @@ pub struct WorkerInfo {
     pub pgvector: String,
     /// The size of the worker's database, in bytes.
     pub bytes: u64,
+    #[serde(default)]
+    pub location: WorkerLocation,
+}
+
+/// A worker's failure domains. Workers that share one can fail together.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct WorkerLocation {
+    /// The name of the worker's machine.
+    pub host: String,
+    /// The machine's availability zone or rack. Omitted if the agent states none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }
 
 /// Response of `GET /v1/admin/groups`.
@@ -109,9 +122,19 @@ pub struct GroupInfo {
     /// The name of the primary worker.
     pub primary: String,
     /// The failover phase: `steady`, `handing_over`, `fencing` or `promoting`. Omitted if the
-    /// cluster has one worker per group.
+    /// group has always been meant to have one worker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub phase: Option<String>,
+    /// The number of workers that the group should have, including the primary.
+    pub replicas: u32,
+    /// The number of workers that hold every acknowledged `quorum` write.
+    pub write_quorum: u32,
+    /// Whether the members or the write quorum do not match `replicas` yet.
+    #[serde(default)]
+    pub resizing: bool,
+    /// The members that are being removed. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leaving: Vec<String>,
     /// The in-sync members, which count towards the write quorum. An individual one may lack the
     /// latest acknowledged writes.
     pub in_sync: Vec<String>,
@@ -173,7 +196,7 @@ pub struct MemberInfo {
     #[serde(default)]
     pub lag_seconds: Option<f64>,
     /// The end of the member's WAL, as last reported by its agent. Null if unknown, or if the
-    /// cluster has one worker per group.
+    /// group has no `phase`.
     #[serde(default)]
     pub position: Option<WalPositionInfo>,
     /// The seconds since this coordinator last received a report from the member's agent. Null if
@@ -195,6 +218,19 @@ pub struct WalPositionInfo {
     pub generation: Generation,
     /// The LSN in PostgreSQL's notation, such as `16/B374D848`.
     pub lsn: String,
+}
+
+/// Body of `PATCH /v1/admin/groups/{group}`, which changes the number of a group's workers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ResizeGroupRequest {
+    /// The number of workers, including the primary: 1 to 5.
+    pub replicas: u32,
+    /// The members to remove permanently. If more than `replicas` remain, further standbys are
+    /// removed: first those that are down or not in sync, and then the newest.
+    #[serde(default)]
+    pub remove: Vec<String>,
 }
 
 /// Body of `POST /v1/admin/groups/{group}/failover`, which makes a standby the primary.

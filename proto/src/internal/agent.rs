@@ -7,7 +7,7 @@
 //! Agents re-register every few seconds and receive the desired state in the response, which
 //! repairs a lost push.
 
-use crate::api::admin::WorkerMode;
+use crate::api::admin::{WorkerLocation, WorkerMode};
 use crate::api::archive::ArchiveStatus;
 use crate::api::index_build::HnswBuild;
 use crate::api::problem::Problem;
@@ -134,6 +134,8 @@ pub struct WorkerRegistration {
     pub server_info: PostgresInfo,
     /// The relative capacity for shard placement. The default is 100.
     pub capacity: u32,
+    #[serde(default)]
+    pub location: WorkerLocation,
     /// The current incarnation of the data directory, a number that increases whenever the data is
     /// lost or replaced by a base backup. `None` if the worker cannot be a member of a group with
     /// standbys.

@@ -105,6 +105,8 @@ pub const MAX_MOVES_PER_GROUP: usize = 2;
 pub const MAX_PARALLEL_MOVES: u32 = 100;
 /// Valid lengths of the window in which a scheduled rebalance may start moves: up to 1 week.
 pub const REBALANCE_WINDOW_MINUTES_RANGE: std::ops::RangeInclusive<u32> = 1..=10_080;
+/// Maximum number of workers in a group. More standbys would add cost to every write for little gain.
+pub const MAX_REPLICAS: u32 = 5;
 /// Maximum number of shards in a cluster.
 pub const MAX_SHARDS: u32 = 9_999;
 /// Maximum number of shards that one request can spread a namespace over.

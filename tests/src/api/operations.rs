@@ -125,6 +125,7 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("post", "/v1/admin/groups/{group}/acknowledge-loss", Admin, No, no_body),
     op("post", "/v1/admin/groups/{group}/failover", Admin, No, no_body),
     op("post", "/v1/admin/groups/{group}/accept-loss", Admin, No, no_body),
+    op("patch", "/v1/admin/groups/{group}", Admin, No, no_body),
     op("delete", "/v1/admin/groups/{group}", Admin, No, no_body),
     op("get", "/v1/admin/shards", Admin, No, no_body),
     op("post", "/v1/admin/shards/{shard}/split", Admin, No, no_body),

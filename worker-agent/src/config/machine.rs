@@ -64,6 +64,11 @@ impl MachineResources {
     }
 }
 
+/// Returns the name of the host or container, or `None` if `/proc` is unavailable.
+pub(super) fn host_name() -> Option<String> {
+    Some(std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?.trim().to_owned())
+}
+
 /// Returns the size and free space of the file system that holds `directory`, if available.
 pub(crate) fn disk_space(directory: &Path) -> Option<DiskSpace> {
     let stats = rustix::fs::statvfs(directory).ok()?;

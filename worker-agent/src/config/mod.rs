@@ -16,7 +16,7 @@ pub use postgres::PostgresSection;
 
 use crate::config::archive::ArchiveSection;
 use atoll_common::{PeerTlsFiles, PostgresTlsMode};
-use atoll_proto::api::admin::WorkerMode;
+use atoll_proto::api::admin::{WorkerLocation, WorkerMode};
 use atoll_proto::{GroupName, WorkerName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -35,11 +35,19 @@ pub struct AgentConfig {
     /// Name of the worker.
     #[schemars(with = "String")]
     pub name: WorkerName,
-    /// Group that the worker joins. Defaults to a group named after the worker. The first
-    /// coordinator's `cluster.replicas` sets the number of workers in a group.
+    /// Group that the worker joins. Defaults to a group named after the worker.
+    /// `atoll group set-replicas` sets the number of workers that a group admits.
     #[schemars(with = "Option<String>")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<GroupName>,
+    /// Name of the machine. Defaults to its host name. `atoll doctor` reports a group that the loss of one
+    /// host would stop. In a container, set it to the name of the container's host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    /// Availability zone or rack of the machine. `atoll doctor` reports a group that the loss of one zone
+    /// would stop, unless all workers are in that zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// `managed`: the agent initializes, configures, starts and stops PostgreSQL. `external`: the
     /// agent only connects to an existing server.
     #[schemars(with = "String")]
@@ -239,6 +247,11 @@ impl AgentConfig {
         self.advertise.clone().unwrap_or_else(default_url).trim_end_matches('/').to_owned()
     }
 
+    pub fn location(&self) -> WorkerLocation {
+        let host = self.host.clone().or_else(machine::host_name).unwrap_or_else(|| self.agent_host());
+        WorkerLocation { host, zone: self.zone.clone() }
+    }
+
     /// Returns the host of the agent's advertised URL.
     pub fn agent_host(&self) -> String {
         let url = self.agent_url().parse::<http::Uri>().ok();
@@ -332,7 +345,7 @@ impl AgentConfig {
         if !self.postgres.endpoints.is_empty() {
             return reject(
                 "postgres.endpoints",
-                "is only for external servers; use `cluster.replicas` to give a managed server standbys",
+                "is only for external servers; use `atoll group set-replicas` to give a managed server standbys",
             );
         }
         if self.postgres.servers_on_machine == 0 {

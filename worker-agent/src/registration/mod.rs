@@ -156,6 +156,7 @@ impl WorkerRegistrar {
             pooler: config.postgres.pooler_address(host),
             server_info,
             capacity: config.capacity,
+            location: config.location(),
             incarnation: self.member.as_ref().map(|member| member.incarnation()),
             follows_primary: !config.postgres.endpoints.is_empty(),
             archives: config.archive.is_some(),

@@ -56,8 +56,7 @@ pub enum MemberError {
 /// The control loop's latest report.
 #[derive(Debug, Clone)]
 struct CachedReport {
-    /// The `changed_at` of the replication state that was current when the observation began.
-    state_version: CatalogVersion,
+    /// The report's `state_version` is that of the state that was current when the observation began.
     report: MemberReport,
     created_at: Instant,
 }
@@ -129,7 +128,8 @@ impl GroupMember {
         let version = accepting.await.map_err(|_| MemberError::NotObserved(None))??;
 
         let mut report_rx = self.cached_report.subscribe();
-        let fresh = report_rx.wait_for(|cached| cached.as_ref().is_some_and(|cached| cached.state_version >= version));
+        let fresh =
+            report_rx.wait_for(|cached| cached.as_ref().is_some_and(|cached| cached.report.state_version >= version));
         // An older report is also safe to return: it claims only the generation under which it was
         // observed.
         let _ = tokio::time::timeout(FRESH_REPORT_TIMEOUT, fresh).await;
@@ -164,7 +164,8 @@ impl GroupMember {
 
     /// Stores a report. `state` must have been read before the server was observed.
     pub(super) fn cache_report(&self, state: &ReplicationState, report: MemberReport) {
-        let cached = CachedReport { state_version: state.changed_at, report, created_at: Instant::now() };
+        let report = MemberReport { state_version: state.changed_at, ..report };
+        let cached = CachedReport { report, created_at: Instant::now() };
         self.cached_report.send_replace(Some(cached));
     }
 

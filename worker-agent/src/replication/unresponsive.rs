@@ -17,6 +17,7 @@ pub(super) fn must_stop(state: &ReplicationState, replica_id: ReplicaId, restore
         server: PostgresState::Primary,
         position: Some(WalPosition { generation: state.generation, lsn: Lsn(0) }),
         synchronous_set: Some(state.synchronous_set.clone()),
+        synchronous_quorum: state.synchronous_quorum,
         wal_compatibility: WalCompatibility::Compatible,
         restored,
         damaged: false,

@@ -11,6 +11,7 @@ use atoll_proto::api::moves::MovePhase;
 use atoll_proto::api::rebalance::RebalancePolicy;
 use atoll_proto::internal::agent::WorkerRegistration;
 use atoll_proto::internal::catalog_history::TimelineId;
+use atoll_proto::internal::replication::{GroupSize, ReplicaId};
 use atoll_proto::internal::sql_access::SqlLogin;
 use atoll_proto::internal::wal_report::WalReport;
 use atoll_proto::{
@@ -189,6 +190,13 @@ pub enum CatalogCommand {
     RequestRunState { requested: RequestedRunState },
     /// Marks a group as active or draining.
     SetGroupState { id: GroupId, state: GroupState },
+    /// Requests a new number of workers for a group. No-op if that is already its latest size.
+    ResizeGroup {
+        id: GroupId,
+        /// The primary's data directory. Used only if the group has no replication state yet.
+        primary: ReplicaId,
+        size: GroupSize,
+    },
     /// Removes a drained group and its workers. Takes an ID so that a retry cannot remove a newer
     /// group with the same name.
     RemoveGroup {

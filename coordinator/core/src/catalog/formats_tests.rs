@@ -10,7 +10,7 @@ use crate::catalog::testing::{init_replicated, member, restore_command, two_grou
 use crate::failover::ReplicationChange;
 use crate::moves::{CleanupItem, PhaseResult};
 use crate::rebalance::{RequestedRunState, ShardMove};
-use atoll_proto::api::admin::GroupState;
+use atoll_proto::api::admin::{GroupState, WorkerLocation};
 use atoll_proto::api::api_key::KeyAccess;
 use atoll_proto::api::key_scope::KeyNamespaces;
 use atoll_proto::api::moves::MovePhase;
@@ -18,7 +18,7 @@ use atoll_proto::api::rebalance::{BalanceBy, RebalancePolicy};
 use atoll_proto::api::text::{TextIndexSettings, TextLanguage};
 use atoll_proto::internal::agent::WorkerRegistration;
 use atoll_proto::internal::catalog_history::TimelineId;
-use atoll_proto::internal::replication::{Incarnation, ReplicaId, RestoreNonce};
+use atoll_proto::internal::replication::{GroupSize, Incarnation, ReplicaId, RestoreNonce};
 use atoll_proto::internal::sql_access::ScramVerifier;
 use atoll_proto::internal::wal_report::{WalReading, WalReport};
 use atoll_proto::{Distribution, Durability, IndexKind, IndexProfile, IndexSettings, Metric, VectorType};
@@ -231,12 +231,21 @@ fn change_groups(builder: &mut LogBuilder, id: GroupId) {
         ReplicationChange::Promote { candidate: second },
         ReplicationChange::Activate,
         ReplicationChange::AcceptLoss { survivor: first },
+        ReplicationChange::Activate,
+        ReplicationChange::RequestSize { size: GroupSize { replicas: 1, leaving: [second.worker].into() } },
+        ReplicationChange::BeginResize,
+        ReplicationChange::SetSynchronousQuorum { quorum: 1 },
+        ReplicationChange::RaiseWriteQuorum { caught_up: BTreeSet::from([first]) },
+        ReplicationChange::RemoveWorker { worker: second.worker },
     ] {
         let decided_at = builder.catalog.groups[&id].replication.as_ref().unwrap().changed_at;
         builder.push(CatalogCommand::ChangeGroup { id, decided_at, change });
     }
+    builder.push(CatalogCommand::ResizeGroup { id, primary: first, size: GroupSize::of(3) });
     let worker = member("c1", "c");
-    let worker = WorkerRegistration { follows_primary: true, pooler: Some(worker.postgres.clone()), ..worker };
+    let location = WorkerLocation { host: "h".to_owned(), zone: Some("z".to_owned()) };
+    let worker =
+        WorkerRegistration { follows_primary: true, location, pooler: Some(worker.postgres.clone()), ..worker };
     let id = GroupId(builder.push(CatalogCommand::RegisterWorker(worker)));
     builder.push(CatalogCommand::SetGroupState { id, state: GroupState::Draining });
     builder.push(CatalogCommand::RemoveGroup { id, lost: true });

@@ -1,6 +1,6 @@
 //! Catalog records of the cluster's members: coordinators, workers and groups.
 
-use atoll_proto::api::admin::{GroupState, WorkerMode};
+use atoll_proto::api::admin::{GroupState, WorkerLocation, WorkerMode};
 use atoll_proto::internal::agent::{PostgresAddress, PostgresInfo};
 use atoll_proto::internal::replication::{MemberReport, ReplicaId, ReplicationState};
 use atoll_proto::{CatalogVersion, Generation, GroupId, GroupName, WorkerId, WorkerName};
@@ -35,6 +35,8 @@ pub struct Worker {
     pub server_info: PostgresInfo,
     /// Relative capacity for placement.
     pub capacity: u32,
+    #[serde(default)]
+    pub location: WorkerLocation,
     /// Whether the agent has an archive, and so needs a copy of each catalog version.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub archives: bool,
@@ -59,12 +61,20 @@ pub struct Group {
     /// The version that last changed `state`, or 0 if it never changed.
     pub state_changed_at: CatalogVersion,
     /// The replication state, from which `primary`, `generation` and `in_sync` are derived. `None`
-    /// if the cluster has one worker per group.
+    /// if the group has never been meant to have standbys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<ReplicationState>,
+    /// The tombstones of the workers that a resize has removed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed_workers: Vec<RemovedWorker>,
 }
 
 impl Group {
+    /// Returns the number of workers that the group should have.
+    pub fn replicas(&self) -> u32 {
+        self.replication.as_ref().map_or(1, |replication| replication.latest_size().replicas)
+    }
+
     /// Returns whether the in-sync set is large enough to acknowledge writes. A move to the group
     /// would hang otherwise.
     pub fn can_acknowledge(&self) -> bool {

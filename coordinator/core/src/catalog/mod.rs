@@ -120,7 +120,7 @@ pub struct ClusterParameters {
     pub shard_count: u32,
     /// The number of groups to wait for before shards are first placed.
     pub initial_groups: u32,
-    /// The number of workers in each group.
+    /// The number of workers in a new group.
     pub replicas: u32,
 }
 

@@ -34,27 +34,26 @@ pub enum CommandRejection {
          empty its data directory and give it a new name"
     )]
     WorkerReplaced { name: String },
-    /// The cluster has one worker per group, and this group already has one.
-    #[error("group {group} already has worker {member}; choose another group")]
+    /// The group is meant to have one worker, and already has it.
+    #[error(
+        "group {group} already has worker {member}; choose another group, or add standbys with: atoll group \
+         set-replicas {group} 3"
+    )]
     GroupTaken { group: String, member: String },
     #[error(
-        "group {group} already has {replicas} workers; choose another group, or use the name of a lost \
-         worker to replace it"
+        "group {group} already has {replicas} workers; choose another group, use the name of a lost \
+         worker to replace it, or see: atoll group set-replicas --help"
     )]
-    GroupFull {
-        group: String,
-        /// The number of workers in each group.
-        replicas: u32,
-    },
+    GroupFull { group: String, replicas: u32 },
+    #[error("group {group} admits no worker until its members have stored its new size; see: atoll group list")]
+    ResizePending { group: String },
+    #[error("the members of group {group} changed during the request; check them with `atoll group list`, and retry")]
+    MembersChanged { group: String },
     #[error(
-        "this cluster has {replicas} workers per group, but the agent of {name} does not support \
-         replication: upgrade it, or let it manage its PostgreSQL server"
+        "worker {name} has an external PostgreSQL server, so it cannot be in a group with standbys; let its \
+         agent manage the server, or replicate the server with your own tools"
     )]
-    ReplicationUnsupported {
-        name: String,
-        /// The number of workers in each group.
-        replicas: u32,
-    },
+    ReplicationUnsupported { name: String },
     #[error(
         "worker {name} registered with a different PostgreSQL data directory (system identifier {actual}, \
          expected {expected})"
@@ -73,7 +72,7 @@ pub enum CommandRejection {
         group: String,
     },
     #[error(
-        "worker {name} was removed from the cluster with group {group} and cannot rejoin: stop its agent. \
+        "worker {name} was removed from the cluster, where it was in group {group}, and cannot rejoin: stop its agent. \
          To reuse the machine, start an agent with an empty data directory under a different name (for an \
          external server: a database with a different name and a new identity file)"
     )]

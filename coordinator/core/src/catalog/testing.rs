@@ -6,7 +6,7 @@ use super::{
     Catalog, CatalogCommand, CommandOutcome, ReshardRequest, RestorePlan, RestoredClusterSettings, RestoredGroup,
 };
 use crate::moves::{CleanupItem, PhaseResult};
-use atoll_proto::api::admin::WorkerMode;
+use atoll_proto::api::admin::{WorkerLocation, WorkerMode};
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::agent::{PostgresAddress, PostgresInfo, WorkerRegistration};
 use atoll_proto::internal::archive::Stanza;
@@ -77,6 +77,7 @@ pub fn worker(name: &str) -> WorkerRegistration {
             cores: 2,
         },
         capacity: 100,
+        location: WorkerLocation::default(),
         incarnation: None,
         follows_primary: false,
         archives: false,

@@ -93,7 +93,7 @@ mod tests {
     use atoll_proto::internal::replication::{MemberReport, PostgresState};
 
     fn state() -> ReplicationState {
-        let initial = ReplicationState::initial(replica(1), (1..=3).map(WorkerId).collect(), 2, CatalogVersion(5));
+        let initial = ReplicationState::initial(replica(1), (1..=3).map(WorkerId).collect(), 3, CatalogVersion(5));
         ReplicationState { generation: Generation(4), ..initial }
     }
 

@@ -26,14 +26,14 @@ const ABSENCE_TIMEOUT_MS: u64 = 1_500;
 /// join. The primary's report is not enough: it may list a replica whose worker has since been
 /// replaced, and that replica could never be fenced.
 ///
-/// The standbys in `unpromotable` cannot be fenced. They stay out of the set, unless it would then
-/// be too small to acknowledge a write.
+/// The standbys in `unwanted` stay out of the set, unless it would then be too small to acknowledge a
+/// write.
 pub(super) fn next_in_sync_change(
     state: &ReplicationState,
     primary_report: &MemberReport,
     absent_ms: &BTreeMap<ReplicaId, u64>,
     following: &BTreeSet<ReplicaId>,
-    unpromotable: &BTreeSet<ReplicaId>,
+    unwanted: &BTreeSet<ReplicaId>,
     timing: FailoverTiming,
 ) -> Option<ReplicationChange> {
     let is_absent = |replica: &ReplicaId| {
@@ -51,11 +51,13 @@ pub(super) fn next_in_sync_change(
 
     let is_write_quorum = |replicas: &BTreeSet<ReplicaId>| replicas.len() >= state.write_quorum as usize;
     let present: BTreeSet<ReplicaId> = state.in_sync.iter().copied().filter(|replica| !is_absent(replica)).collect();
-    let promotable = &present - unpromotable;
-    let staying = if is_write_quorum(&promotable) { promotable } else { present };
+    let wanted = &present - unwanted;
+    let staying = if is_write_quorum(&wanted) { wanted } else { present };
 
     let may_join = |replica: &&ReplicaId| {
-        following.contains(*replica) && !(unpromotable.contains(*replica) && is_write_quorum(&staying))
+        // A removed worker keeps streaming until its operator stops it.
+        let is_member = state.workers.contains(&replica.worker);
+        is_member && following.contains(*replica) && !(unwanted.contains(*replica) && is_write_quorum(&staying))
     };
     let mut desired = staying.clone();
     for replica in caught_up.iter().filter(may_join) {

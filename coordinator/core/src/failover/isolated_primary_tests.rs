@@ -10,8 +10,12 @@ const DISCONNECT_THRESHOLD_MS: u64 = FailoverTiming::DEFAULT.disconnect_threshol
 
 /// Returns a group at generation 4 whose primary is worker 1.
 fn state(workers: u64, write_quorum: u32, in_sync: &[u64]) -> ReplicationState {
-    let initial =
-        ReplicationState::initial(replica(1), (1..=workers).map(WorkerId).collect(), write_quorum, CatalogVersion(5));
+    let initial = ReplicationState::initial(
+        replica(1),
+        (1..=workers).map(WorkerId).collect(),
+        2 * write_quorum - 1,
+        CatalogVersion(5),
+    );
     ReplicationState {
         in_sync: replica_set(in_sync),
         synchronous_set: replica_set(in_sync),

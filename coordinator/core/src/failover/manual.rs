@@ -158,7 +158,9 @@ pub fn plan_accept_loss(
     let is_repair_blocked =
         |replica: &ReplicaId| usable[replica].needs_repair && available.len() <= state.fencing_quorum();
     let usable_count = available.iter().filter(|replica| !(has_primary && is_repair_blocked(replica))).count();
-    if usable_count >= quorum {
+    // While a group resizes, only its primary can verify the catalog.
+    let awaits_lost_primary = !is_verified && !has_primary && state.is_resizing();
+    if usable_count >= quorum && !awaits_lost_primary {
         return Err(ManualRejection::QuorumAvailable);
     }
 

@@ -30,6 +30,7 @@ mod in_sync;
 mod isolated_primary;
 mod manual;
 mod observations;
+mod resize;
 #[cfg(test)]
 mod simulation;
 mod step;
@@ -45,6 +46,7 @@ pub use manual::{
     plan_accept_loss, plan_switchover,
 };
 pub use observations::{GroupObservations, ReceivedReport};
+pub use resize::plan_size;
 pub use step::{FailoverStep, next_step};
 pub use transition::{ReplicationChange, apply_change, merge_diverged};
 pub use unverified::plan_fence_all;

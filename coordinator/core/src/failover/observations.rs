@@ -104,3 +104,17 @@ pub(super) fn can_complete_fence(received: &ReceivedReport, timing: FailoverTimi
     let is_usable = !matches!(report.server, PostgresState::Unusable { .. });
     is_usable && !report.disk_stalled && !report.restored && is_fresh(received, timing)
 }
+
+/// Counts the in-sync replicas, other than `excluded`, that are expected to complete a fence.
+pub(super) fn count_fenceable(
+    state: &ReplicationState,
+    observed: &GroupObservations,
+    excluded: Option<ReplicaId>,
+) -> usize {
+    state.in_sync.iter().filter(|replica| Some(**replica) != excluded && is_fenceable(observed, **replica)).count()
+}
+
+/// Returns true if the replica has a report that satisfies [`can_complete_fence`].
+pub(super) fn is_fenceable(observed: &GroupObservations, replica: ReplicaId) -> bool {
+    observed.report_of(replica).is_some_and(|received| can_complete_fence(received, observed.timing))
+}

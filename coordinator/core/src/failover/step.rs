@@ -12,9 +12,10 @@ use super::failure_detector::{SuspicionReason, detect_failure};
 use super::in_sync::next_in_sync_change;
 use super::isolated_primary;
 use super::observations::{
-    GroupObservations, ReceivedReport, can_complete_fence, following_replicas, is_current_primary,
+    GroupObservations, ReceivedReport, count_fenceable, following_replicas, is_current_primary, is_fenceable,
     serving_primary_report,
 };
+use super::resize::next_resize_change;
 use super::transition::ReplicationChange;
 use atoll_proto::WorkerId;
 use atoll_proto::internal::replication::{
@@ -60,7 +61,7 @@ pub fn next_step(state: &ReplicationState, observed: &GroupObservations) -> Fail
 }
 
 /// Returns the most urgent change for a steady group: a failover, a switchover for a primary that
-/// is shutting down, a change of the in-sync set, a repair, or new restore nonces.
+/// is shutting down, a step of a resize, a change of the in-sync set, a repair, or new restore nonces.
 fn steady_change(state: &ReplicationState, observed: &GroupObservations) -> Option<ReplicationChange> {
     if let Some(reason) = detect_failure(&observed.evidence, observed.timing) {
         return fence_change(state, observed, reason);
@@ -71,6 +72,7 @@ fn steady_change(state: &ReplicationState, observed: &GroupObservations) -> Opti
 
     let report = serving_primary_report(state, observed)?;
     shutdown_hand_over(state, observed, report)
+        .or_else(|| next_resize_change(state, observed, report))
         .or_else(|| in_sync_change(state, observed, report))
         .or_else(|| repair_change(state, observed, report))
         .or_else(|| nonce_change(state, observed))
@@ -102,29 +104,20 @@ fn in_sync_change(
     primary: &MemberReport,
 ) -> Option<ReplicationChange> {
     let following = following_replicas(state, observed);
-    let unpromotable = unpromotable_standbys(state, observed);
+    let unwanted = unwanted_standbys(state, observed);
 
-    next_in_sync_change(state, primary, &observed.absent_ms, &following, &unpromotable, observed.timing)
+    next_in_sync_change(state, primary, &observed.absent_ms, &following, &unwanted, observed.timing)
 }
 
-/// Returns the standbys that report that they could not be fenced or promoted.
-fn unpromotable_standbys(state: &ReplicationState, observed: &GroupObservations) -> BTreeSet<ReplicaId> {
+/// Returns the standbys that are leaving the group, or report that they could not be fenced or promoted.
+fn unwanted_standbys(state: &ReplicationState, observed: &GroupObservations) -> BTreeSet<ReplicaId> {
     let reports = observed.reports.values().map(|received| &received.report);
-    reports
-        .filter(|report| report.unpromotable && report.replica != state.primary)
-        .map(|report| report.replica)
-        .collect()
-}
+    let unpromotable = reports.clone().filter(|report| report.unpromotable).map(|report| report.replica);
 
-/// Counts the in-sync replicas, other than `excluded`, that are expected to complete a fence.
-fn count_fenceable(state: &ReplicationState, observed: &GroupObservations, excluded: Option<ReplicaId>) -> usize {
-    state.in_sync.iter().filter(|replica| Some(**replica) != excluded && is_fenceable(observed, **replica)).count()
-}
+    let known = reports.map(|report| report.replica).chain(state.in_sync.iter().copied());
+    let leaving = known.filter(|replica| state.size.leaving.contains(&replica.worker));
 
-/// Returns true if the replica has a fresh report and a working disk, and its data is complete and
-/// was not restored from a snapshot.
-fn is_fenceable(observed: &GroupObservations, replica: ReplicaId) -> bool {
-    observed.report_of(replica).is_some_and(|received| can_complete_fence(received, observed.timing))
+    unpromotable.chain(leaving).filter(|replica| *replica != state.primary).collect()
 }
 
 /// Starts a switchover if the primary's agent is shutting down. The target is the most advanced

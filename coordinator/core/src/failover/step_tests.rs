@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 /// Returns a group of 3 in-sync workers at generation 4. Worker 1 is the primary.
 fn state(phase: GroupPhase) -> ReplicationState {
-    let initial = ReplicationState::initial(replica(1), (1..=3).map(WorkerId).collect(), 2, CatalogVersion(5));
+    let initial = ReplicationState::initial(replica(1), (1..=3).map(WorkerId).collect(), 3, CatalogVersion(5));
     let generation = Generation(4);
     ReplicationState {
         in_sync: replica_set(&[1, 2, 3]),

@@ -7,7 +7,7 @@
 //! in-sync set that PostgreSQL counts. A fencing quorum is N - W + 1 of the N in-sync replicas, for
 //! write quorum W.
 
-use atoll_proto::internal::replication::{GroupPhase, ReplicaId, ReplicationState, RestoreNonce};
+use atoll_proto::internal::replication::{GroupPhase, GroupSize, ReplicaId, ReplicationState, RestoreNonce};
 use atoll_proto::{CatalogVersion, Generation, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,6 +67,24 @@ pub enum ReplicationChange {
     /// Makes `survivor` the only in-sync replica and the candidate of the next generation.
     /// Acknowledged writes that it lacks are lost, so only an operator proposes this.
     AcceptLoss { survivor: ReplicaId },
+    /// Records an operator's request, which replaces any earlier one. Valid in every phase.
+    RequestSize { size: GroupSize },
+    /// Puts the requested size into effect. The proposer guarantees that a fencing quorum has stored
+    /// the request.
+    BeginResize,
+    /// Sets the number of replicas that PostgreSQL waits for. A higher write quorum falls to it.
+    SetSynchronousQuorum {
+        /// The write quorum of the group's size, or the current one in order to cancel a raise.
+        quorum: u32,
+    },
+    /// Raises the write quorum to the synchronous quorum.
+    RaiseWriteQuorum {
+        /// The replicas that have flushed all WAL written before the primary applied the synchronous
+        /// quorum. The proposer guarantees that the primary has applied it.
+        caught_up: BTreeSet<ReplicaId>,
+    },
+    /// Removes a leaving worker that is outside the in-sync set.
+    RemoveWorker { worker: WorkerId },
 }
 
 /// Returns the state after `change`, which is the catalog entry `version`.
@@ -114,11 +132,13 @@ pub fn apply_change(
                 && replicas != state.synchronous_set =>
         {
             next.synchronous_set = replicas;
+            next.synchronous_quorum = state.write_quorum;
         }
         (GroupPhase::Steady, ReplicationChange::SetInSync { in_sync, caught_up })
             if is_valid_in_sync_set(state, &in_sync, &caught_up) =>
         {
             next.synchronous_set = in_sync.clone();
+            next.synchronous_quorum = state.write_quorum;
             next.in_sync = in_sync;
             next.repairing = state.repairing.filter(|replica| next.in_sync.contains(replica));
         }
@@ -152,6 +172,26 @@ pub fn apply_change(
             next.restore_nonces.remove(&survivor.worker);
             start_generation(&mut next, GroupPhase::Promoting { candidate: survivor });
         }
+        (_, ReplicationChange::RequestSize { size }) if size.fits(&state.workers) => {
+            next.requested_size = Some(size).filter(|size| *size != state.size);
+        }
+        (GroupPhase::Steady, ReplicationChange::BeginResize) => next.size = next.requested_size.take()?,
+        (GroupPhase::Steady, ReplicationChange::SetSynchronousQuorum { quorum })
+            if is_valid_synchronous_quorum(state, quorum) =>
+        {
+            next.synchronous_quorum = quorum;
+            next.write_quorum = state.write_quorum.min(quorum);
+        }
+        (GroupPhase::Steady, ReplicationChange::RaiseWriteQuorum { caught_up })
+            if state.in_sync.intersection(&caught_up).count() >= state.synchronous_quorum as usize =>
+        {
+            next.write_quorum = state.synchronous_quorum;
+        }
+        (GroupPhase::Steady, ReplicationChange::RemoveWorker { worker }) if may_remove(state, worker) => {
+            next.workers.remove(&worker);
+            next.size.leaving.remove(&worker);
+            next.restore_nonces.remove(&worker);
+        }
         (
             GroupPhase::Steady
             | GroupPhase::HandingOver { .. }
@@ -165,7 +205,12 @@ pub fn apply_change(
             | ReplicationChange::SetInSync { .. }
             | ReplicationChange::AllowRepair { .. }
             | ReplicationChange::RecordNonces { .. }
-            | ReplicationChange::AcceptLoss { .. },
+            | ReplicationChange::AcceptLoss { .. }
+            | ReplicationChange::RequestSize { .. }
+            | ReplicationChange::BeginResize
+            | ReplicationChange::SetSynchronousQuorum { .. }
+            | ReplicationChange::RaiseWriteQuorum { .. }
+            | ReplicationChange::RemoveWorker { .. },
         ) => return None,
     }
 
@@ -174,6 +219,7 @@ pub fn apply_change(
         next.primary == state.primary || state.phase == GroupPhase::Promoting { candidate: next.primary },
         "only the candidate becomes the primary"
     );
+    debug_assert!(next.synchronous_quorum >= next.write_quorum, "PostgreSQL waits for at least a write quorum");
     debug_assert!(!adds_second_candidate(state, &next), "each generation has at most one candidate");
     debug_assert!(!has_consistent_sets(state) || has_consistent_sets(&next), "the replica sets stay consistent");
     Some(next)
@@ -185,7 +231,7 @@ pub fn apply_change(
 /// neither has used. Every acknowledged write is on a write quorum of that union, so the failover
 /// finds it, whichever catalog the members have obeyed.
 pub fn merge_diverged(ours: &ReplicationState, theirs: &ReplicationState) -> ReplicationState {
-    let roles = |state: &ReplicationState| (state.generation, state.phase, state.primary);
+    let roles = |state: &ReplicationState| (state.generation, state.phase, state.primary, state.write_quorum);
     if roles(ours) == roles(theirs) && ours.in_sync == theirs.in_sync {
         return ours.clone();
     }
@@ -194,7 +240,12 @@ pub fn merge_diverged(ours: &ReplicationState, theirs: &ReplicationState) -> Rep
     let known = ours.in_sync.union(&theirs.in_sync).filter(|replica| ours.workers.contains(&replica.worker));
     let by_worker: BTreeMap<WorkerId, ReplicaId> = known.map(|replica| (replica.worker, *replica)).collect();
 
+    // Their writes may have been acknowledged by workers that our catalog does not know.
+    let unknown = theirs.in_sync.iter().filter(|replica| !ours.workers.contains(&replica.worker)).count() as u32;
+    let write_quorum = theirs.write_quorum.saturating_sub(unknown).clamp(1, ours.write_quorum);
+
     let mut merged = ReplicationState {
+        write_quorum,
         generation: ours.generation.max(theirs.generation),
         in_sync: by_worker.into_values().collect(),
         repairing: None,
@@ -205,11 +256,27 @@ pub fn merge_diverged(ours: &ReplicationState, theirs: &ReplicationState) -> Rep
 }
 
 /// Enters `phase` at the next generation. This cancels any removal in progress, so the next primary
-/// counts the whole in-sync set.
+/// counts the whole in-sync set. It also cancels a raise of the write quorum.
 fn start_generation(state: &mut ReplicationState, phase: GroupPhase) {
     state.generation = Generation(state.generation.0 + 1);
     state.phase = phase;
     state.synchronous_set = state.in_sync.clone();
+    state.synchronous_quorum = state.write_quorum;
+}
+
+/// Returns true if `quorum` is a change that cancels a raise, or that reaches the group's size without
+/// blocking commits.
+fn is_valid_synchronous_quorum(state: &ReplicationState, quorum: u32) -> bool {
+    let is_reachable = quorum < state.write_quorum || state.synchronous_set.len() >= quorum as usize;
+    let reaches_size = quorum == state.size.write_quorum() && is_reachable;
+
+    quorum != state.synchronous_quorum && (quorum == state.write_quorum || reaches_size)
+}
+
+/// Returns true if the worker is leaving, no newer request may keep it, and no write depends on it.
+fn may_remove(state: &ReplicationState, worker: WorkerId) -> bool {
+    let is_in_sync = state.in_sync.iter().any(|replica| replica.worker == worker);
+    state.size.leaving.contains(&worker) && state.requested_size.is_none() && !is_in_sync
 }
 
 /// Returns true if `replicas` has one replica of each member, and contains an in-sync set that is a write
@@ -241,10 +308,10 @@ fn is_valid_in_sync_set(
     is_well_formed && covers_synchronous_set && (only_grows || quorum_caught_up)
 }
 
-/// Returns true if `next` has a candidate in a generation that had already left `Fencing`.
+/// Returns true if `next` has a new candidate in a generation that had already left `Fencing`.
 fn adds_second_candidate(state: &ReplicationState, next: &ReplicationState) -> bool {
     let had_chosen = next.generation == state.generation && !matches!(state.phase, GroupPhase::Fencing { .. });
-    had_chosen && matches!(next.phase, GroupPhase::Promoting { .. })
+    had_chosen && next.phase != state.phase && matches!(next.phase, GroupPhase::Promoting { .. })
 }
 
 /// Returns true if PostgreSQL counts only in-sync replicas, and counts every replica that is or may

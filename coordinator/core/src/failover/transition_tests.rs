@@ -14,7 +14,7 @@ fn replica_set(workers: &[u64]) -> BTreeSet<ReplicaId> {
 
 /// Returns a group of 3 in-sync workers. Worker 1 is the primary.
 fn state() -> ReplicationState {
-    let initial = ReplicationState::initial(replica(1, 1), (1..=3).map(WorkerId).collect(), 2, CatalogVersion(1));
+    let initial = ReplicationState::initial(replica(1, 1), (1..=3).map(WorkerId).collect(), 3, CatalogVersion(1));
     ReplicationState { in_sync: replica_set(&[1, 2, 3]), synchronous_set: replica_set(&[1, 2, 3]), ..initial }
 }
 

@@ -16,12 +16,17 @@ const UNKNOWN_INCARNATION: Incarnation = Incarnation(0);
 /// Returns the change that starts a failover among all members, or `None` unless a write quorum of them
 /// can take part. `confirmed` has the reports of the members whose copy the catalog contains.
 ///
-/// All members count, because the forgotten history may have added any of them to the in-sync set.
+/// All members count, because the forgotten history may have added any of them to the in-sync set. A
+/// group that is resizing cannot continue, because that history may have changed its members or its quorum.
 pub fn plan_fence_all(
     state: &ReplicationState,
     confirmed: &[ReceivedReport],
     timing: FailoverTiming,
 ) -> Option<ReplicationChange> {
+    if state.is_resizing() {
+        return None;
+    }
+
     // Only a primary is stopped while it waits for a leader. A stopped standby may be unable to start.
     let is_intact = |received: &&ReceivedReport| {
         let is_stopped_standby = received.report.server == PostgresState::Stopped { standby: true };
@@ -53,7 +58,7 @@ mod tests {
 
     fn group(size: u64, in_sync: &[u64]) -> ReplicationState {
         let workers = (1..=size).map(WorkerId).collect();
-        let initial = ReplicationState::initial(replica(1), workers, size as u32 / 2 + 1, CatalogVersion(1));
+        let initial = ReplicationState::initial(replica(1), workers, size as u32, CatalogVersion(1));
         ReplicationState { in_sync: replica_set(in_sync), ..initial }
     }
 

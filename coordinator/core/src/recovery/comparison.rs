@@ -219,11 +219,16 @@ impl CatalogComparison {
 /// A failover fences N - W + 1 in-sync replicas, each of which first stores the catalog change. Any W
 /// in-sync replicas therefore include one of them. A former primary alone cannot know. A set of fewer
 /// than W may have grown by any member before the failover, so it needs all members.
+///
+/// A resize changes the members and W without a failover. Any W in-sync replicas know that one has begun,
+/// and the primary knows its later steps. The exception is a raise of W to the synchronous quorum, after which
+/// a failover fences fewer replicas, so that quorum counts in place of W.
 pub fn has_compared_quorum(state: &ReplicationState, is_compared: impl Fn(WorkerId) -> bool) -> bool {
     let write_quorum = state.write_quorum as usize;
     if state.in_sync.len() < write_quorum {
         return state.workers.iter().all(|worker| is_compared(*worker));
     }
 
-    state.in_sync.iter().filter(|replica| is_compared(replica.worker)).count() >= write_quorum
+    let compared = state.in_sync.iter().filter(|replica| is_compared(replica.worker)).count();
+    compared >= state.synchronous_quorum as usize && (!state.is_resizing() || is_compared(state.primary.worker))
 }

@@ -1,12 +1,12 @@
 //! Chooses the workers' copy that replaces an outdated or lost catalog.
 
-use crate::catalog::{Catalog, CatalogCommand};
+use crate::catalog::{Catalog, CatalogCommand, Group};
 use crate::failover::merge_diverged;
 use crate::moves::{MoveJob, MoveSide, MoveSource};
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::catalog_copy::{RecoverRequest, Takeover};
 use atoll_proto::internal::catalog_history::CatalogPosition;
-use atoll_proto::{Durability, GroupId, MoveId, WorkerName};
+use atoll_proto::{Durability, GroupId, MoveId, WorkerId, WorkerName};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The catalog and the takeovers that one responding agent stores.
@@ -203,6 +203,8 @@ fn absorb(catalog: &mut Catalog, other: &Catalog) {
     }
 
     for (id, theirs) in &other.groups {
+        absorb_standbys(catalog, other, *id);
+
         if let Some(ours) = catalog.groups.get_mut(id)
             && let (Some(our_state), Some(their_state)) = (&ours.replication, &theirs.replication)
         {
@@ -215,6 +217,25 @@ fn absorb(catalog: &mut Catalog, other: &Catalog) {
     for (id, theirs) in &other.moves {
         absorb_cutover(catalog, *id, theirs);
     }
+}
+
+/// Adopts the standbys and the replication state that only a diverged catalog has given to a group. Its
+/// first worker obeys that state, and may no longer be the primary.
+fn absorb_standbys(catalog: &mut Catalog, other: &Catalog, id: GroupId) {
+    let theirs = &other.groups[&id];
+    let Some(ours) = catalog.groups.get(&id).filter(|ours| ours.name == theirs.name) else { return };
+
+    // IDs are catalog versions, which the two histories may have used for different workers.
+    let is_taken = |member: &WorkerId| catalog.workers.get(member).is_some_and(|worker| worker.group != id);
+    if ours.replication.is_some() || theirs.replication.is_none() || theirs.members.iter().any(is_taken) {
+        return;
+    }
+
+    let adopted = Group { state: ours.state, state_changed_at: ours.state_changed_at, ..theirs.clone() };
+    catalog.workers.retain(|_, worker| worker.group != id);
+    catalog.workers.extend(adopted.members.iter().map(|member| (*member, other.workers[member].clone())));
+    catalog.wal_histories.remove(&id);
+    catalog.groups.insert(id, adopted);
 }
 
 /// Adopts a diverged catalog's record of a job, if its cutover has gone further. A rollback by the

@@ -8,7 +8,7 @@ use crate::moves::PhaseResult;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::catalog_copy::{CopyStatus, RecoverRequest};
 use atoll_proto::internal::catalog_history::TimelineId;
-use atoll_proto::internal::replication::{Incarnation, ReplicaId};
+use atoll_proto::internal::replication::{GroupSize, Incarnation, ReplicaId, ReplicationState};
 use atoll_proto::{
     CatalogVersion, CollectionSettings, Durability, Generation, GroupId, MoveId, ShardId, WorkerId, WorkerName,
 };
@@ -253,4 +253,32 @@ fn worker_that_was_seen_with_a_newer_copy_counts_as_missing() {
     let accepted = plan_recovery(&backup, &responses, &ahead, &RecoverRequest { allow_missing: true, from: None });
     let recovered = after(&backup, 2, accepted.unwrap().command);
     assert!(recovered.history.continues(&newer.history));
+}
+
+#[test]
+fn choice_between_diverged_copies_keeps_the_standbys_that_a_group_has_got() {
+    let common = backup();
+    let id = *common.groups.keys().next().unwrap();
+    let primary = ReplicaId { worker: common.groups[&id].primary, incarnation: Incarnation(1) };
+
+    let requested = after(&common, 2, [CatalogCommand::ResizeGroup { id, primary, size: GroupSize::of(3) }]);
+    let decided_at = requested.groups[&id].replication.as_ref().unwrap().changed_at;
+    let begin = CatalogCommand::ChangeGroup { id, decided_at, change: ReplicationChange::BeginResize };
+    let grown = after(&requested, 2, [begin, CatalogCommand::RegisterWorker(member("w3", "w1"))]);
+    let other = after(&common, 3, [put("notes", Durability::Quorum)]);
+
+    let recovered = recover(&common, &[("w1", &grown), ("w2", &other), ("w3", &grown)], from("w2"));
+    assert_eq!(recovered.groups[&id].replicas(), 3);
+    assert_eq!(recovered.worker(&name("w3")).unwrap().1.group, id);
+}
+
+#[test]
+fn resizing_group_is_verified_by_its_primary_and_a_synchronous_quorum() {
+    let replica = |worker| ReplicaId { worker: WorkerId(worker), incarnation: Incarnation(1) };
+    let initial = ReplicationState::initial(replica(1), [1, 2, 3].map(WorkerId).into(), 3, CatalogVersion(1));
+    let raising = ReplicationState { write_quorum: 1, in_sync: [1, 2, 3].map(replica).into(), ..initial };
+    let is_verified = |compared: &[u64]| has_compared_quorum(&raising, |worker| compared.contains(&worker.0));
+
+    assert!(is_verified(&[1, 3]));
+    assert!(!is_verified(&[1]) && !is_verified(&[2, 3]));
 }

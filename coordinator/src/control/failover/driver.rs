@@ -14,7 +14,7 @@ use super::verification;
 use crate::agents::AgentClient;
 use crate::agents::relay::relays;
 use atoll_common::http::client::CallError;
-use atoll_common::{FailureStreak, log_failure};
+use atoll_common::{FailureStreak, failpoint, log_failure};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, Group};
 use atoll_core::failover::{FailoverStep, GroupObservations, ReplicationChange, detect_failure, next_step};
 use atoll_proto::internal::replication::{
@@ -235,7 +235,8 @@ impl GroupDriver {
         let command = CatalogCommand::ChangeGroup { id: self.id, decided_at: state.changed_at, change: change.clone() };
         let node = self.node.clone();
         self.calls.spawn(async move {
-            let result = node.propose_as_leader(command, now + PROPOSE_TIMEOUT).await;
+            failpoint::pause_at(|| failpoint_name(&change)).await;
+            let result = node.propose_as_leader(command, Instant::now() + PROPOSE_TIMEOUT).await;
             CallOutcome::Proposed(change, result)
         });
     }
@@ -313,6 +314,12 @@ impl GroupDriver {
 
         self.next_proposal_at = Instant::now() + PROPOSE_RETRY_DELAY;
     }
+}
+
+/// Returns the name of the failpoint before a change is proposed, such as `group-begin_resize`.
+fn failpoint_name(change: &ReplicationChange) -> String {
+    let json = serde_json::to_value(change).unwrap_or_default();
+    format!("group-{}", json["change"].as_str().unwrap_or_default())
 }
 
 /// Logs why the leader proposes to fence the primary of a steady group.

@@ -54,7 +54,7 @@ pub(super) fn fence_instead_of_join(
         |received: &&ReceivedReport| received.report.replica == state.primary || received.report.server == following;
     let reports: Vec<ReceivedReport> = observed.reports.values().filter(is_serving).cloned().collect();
 
-    plan_fence_all(state, &reports, observed.timing).filter(|_| has_all_members(catalog, state))
+    plan_fence_all(state, &reports, observed.timing)
 }
 
 async fn wait_until_verified(node: &CatalogNode, id: GroupId) {
@@ -79,7 +79,7 @@ async fn wait_until_verified(node: &CatalogNode, id: GroupId) {
 async fn try_fence_all(node: &CatalogNode, agents: &AgentClient, id: GroupId) {
     let comparison = node.comparison().snapshot();
     let catalog = node.routing_table().catalog.clone();
-    let Some(state) = replication_state(&catalog, id).filter(|state| has_all_members(&catalog, state)) else { return };
+    let Some(state) = replication_state(&catalog, id) else { return };
 
     let confirmed = state.workers.iter().filter(|worker| comparison.has_confirmed(&catalog, **worker));
     let reports = join_all(confirmed.map(|worker| fetch_report(agents, &catalog, state, *worker))).await;
@@ -97,11 +97,6 @@ async fn try_fence_all(node: &CatalogNode, agents: &AgentClient, id: GroupId) {
 
 fn replication_state(catalog: &Catalog, id: GroupId) -> Option<&ReplicationState> {
     catalog.groups.get(&id)?.replication.as_ref()
-}
-
-/// Returns false if the catalog may have forgotten a member, which could have been in a write quorum.
-fn has_all_members(catalog: &Catalog, state: &ReplicationState) -> bool {
-    catalog.cluster.as_ref().is_some_and(|cluster| state.workers.len() >= cluster.replicas as usize)
 }
 
 /// Returns a member's report. Returns `None` if it has none, or if its data is no copy of the primary's.

@@ -11,6 +11,12 @@ use super::state::ReplicationState;
 use std::collections::BTreeMap;
 
 impl ReplicationState {
+    /// Returns false if the primary alone is a write quorum. No successor can then be chosen before
+    /// the primary is fenced, so it may keep running without a lease.
+    pub fn needs_lease(&self) -> bool {
+        self.synchronous_quorum > 1
+    }
+
     /// Returns the latest time since which enough standbys for a write quorum have replied to the
     /// primary, or `None` if too few ever have. `replied_at` has each standby's latest reply.
     pub fn quorum_replied_at<T: Ord + Copy>(&self, replied_at: &BTreeMap<ReplicaId, T>) -> Option<T> {
@@ -18,7 +24,7 @@ impl ReplicationState {
         let mut times: Vec<T> = standbys.filter_map(|replica| replied_at.get(replica).copied()).collect();
         times.sort_unstable();
 
-        let required_standbys = (self.write_quorum as usize).checked_sub(1)?;
+        let required_standbys = (self.synchronous_quorum as usize).checked_sub(1)?;
         times.get(times.len().checked_sub(required_standbys)?).copied()
     }
 }
@@ -37,7 +43,7 @@ mod tests {
     /// `(worker, time)` pairs.
     fn renewal(write_quorum: u32, replies: &[(u64, u64)]) -> Option<u64> {
         let workers = (1..=5).map(WorkerId).collect();
-        let initial = ReplicationState::initial(replica(1), workers, write_quorum, CatalogVersion(1));
+        let initial = ReplicationState::initial(replica(1), workers, 2 * write_quorum - 1, CatalogVersion(1));
         let state = ReplicationState { synchronous_set: (1..=4).map(replica).collect(), ..initial };
         state.quorum_replied_at(&replies.iter().map(|(worker, time)| (replica(*worker), *time)).collect())
     }

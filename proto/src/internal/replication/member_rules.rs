@@ -79,6 +79,9 @@ pub struct LocalState {
     /// The standbys in `synchronous_standby_names`, plus the primary itself. `None` while the
     /// setting names only a nonexistent standby, which blocks synchronous commits.
     pub synchronous_set: Option<BTreeSet<ReplicaId>>,
+    /// The number of replicas that a commit waits for, including the primary. Meaningless without a
+    /// synchronous set.
+    pub synchronous_quorum: u32,
     /// `Compatible` unless a comparison with the primary has shown otherwise.
     pub wal_compatibility: WalCompatibility,
     /// True if the data directory was restored from an older snapshot. See [`super::LocalNonces`].
@@ -90,6 +93,14 @@ pub struct LocalState {
     pub lease_expired: bool,
     /// True if an update from a confirmed leader has arrived since the agent started.
     pub has_leader_contact: bool,
+}
+
+impl LocalState {
+    /// Returns true if the state's synchronous set and synchronous quorum are in effect.
+    pub fn has_synchronous_settings_of(&self, state: &ReplicationState) -> bool {
+        self.synchronous_set.as_ref() == Some(&state.synchronous_set)
+            && self.synchronous_quorum == state.synchronous_quorum
+    }
 }
 
 /// The next step that an agent executes on its server. Each action can be repeated safely.
@@ -117,7 +128,7 @@ pub enum MemberAction {
     /// standby that lacks the record. That standby's position would show the old generation, and
     /// could lose against a replica without the commit.
     RecordGeneration,
-    /// Set `synchronous_standby_names` to exactly these standbys.
+    /// Set `synchronous_standby_names` to exactly these standbys, with the state's synchronous quorum.
     ApplySynchronousSet {
         /// The synchronous set, including the primary itself.
         replicas: BTreeSet<ReplicaId>,
@@ -181,12 +192,11 @@ pub fn next_action(state: &ReplicationState, local: &LocalState) -> MemberAction
 fn choose_action(state: &ReplicationState, local: &LocalState) -> MemberAction {
     let at_generation = local.position.is_some_and(|position| position.generation == state.generation);
     let lease_expired = local.lease_expired;
+    let must_stop = !at_generation || (lease_expired && state.needs_lease());
 
     match (assigned_role(state, local), local.server) {
-        (MemberRole::Primary, PostgresState::Primary) if lease_expired || !at_generation => MemberAction::Stop,
-        (MemberRole::Primary, PostgresState::Primary)
-            if local.synchronous_set.as_ref() == Some(&state.synchronous_set) =>
-        {
+        (MemberRole::Primary, PostgresState::Primary) if must_stop => MemberAction::Stop,
+        (MemberRole::Primary, PostgresState::Primary) if local.has_synchronous_settings_of(state) => {
             MemberAction::Nothing
         }
         (MemberRole::Primary, PostgresState::Primary) => {

@@ -28,6 +28,7 @@ fn local_state(worker: u64, server: PostgresState, generation: u64) -> LocalStat
         server,
         position,
         synchronous_set,
+        synchronous_quorum: 2,
         wal_compatibility: WalCompatibility::Compatible,
         restored: false,
         damaged: false,
@@ -251,4 +252,24 @@ fn data_that_the_primary_does_not_continue_is_neither_overwritten_nor_streamed_t
             assert_eq!(next_action(&state, &local), *expected, "{wal_compatibility:?}, {server:?}");
         }
     }
+}
+
+#[test]
+fn primary_applies_a_changed_synchronous_quorum() {
+    let raising = ReplicationState { synchronous_quorum: 3, ..steady() };
+    let action = next_action(&raising, &local_state(1, PostgresState::Primary, 4));
+
+    assert_eq!(action, MemberAction::ApplySynchronousSet { replicas: raising.synchronous_set });
+}
+
+#[test]
+fn primary_that_is_a_quorum_alone_needs_a_lease_only_to_start() {
+    let alone = ReplicationState { write_quorum: 1, synchronous_quorum: 1, ..steady() };
+    let without_lease = |server| {
+        let local = LocalState { synchronous_quorum: 1, lease_expired: true, ..local_state(1, server, 4) };
+        next_action(&alone, &local)
+    };
+
+    assert_eq!(without_lease(PostgresState::Primary), MemberAction::Nothing);
+    assert_eq!(without_lease(PostgresState::Stopped { standby: false }), MemberAction::Nothing);
 }

@@ -14,19 +14,21 @@ pub struct MemberReport {
     /// The generation of the member's persisted replication state. The member never again serves or
     /// streams under an older generation.
     pub generation: Generation,
+    /// The `changed_at` of the member's persisted replication state. 0 if it has none.
+    pub state_version: CatalogVersion,
     pub server: PostgresState,
     /// The end of the member's WAL. `None` if it cannot be determined.
     pub position: Option<WalPosition>,
     /// True if the data needs `pg_rewind` or a base backup: the WAL has diverged from the
     /// primary's, the primary has removed WAL that this member needs, or the server does not start.
     pub needs_repair: bool,
-    /// Primary only: the `changed_at` of the replication state whose synchronous set is in effect
-    /// in PostgreSQL. `caught_up` refers to that set. `None` until the set is in effect.
+    /// Primary only: the `changed_at` of the replication state whose synchronous set and quorum are
+    /// in effect in PostgreSQL. `caught_up` refers to them. `None` until they are in effect.
     pub synchronous_set_version: Option<CatalogVersion>,
     /// Primary only: the connected standbys.
     pub streaming: BTreeSet<ReplicaId>,
     /// Primary only: the connected standbys that have flushed all WAL written before the
-    /// synchronous set took effect.
+    /// synchronous set and quorum took effect.
     pub caught_up: BTreeSet<ReplicaId>,
     /// The age of this report when it was sent. It grows while the server hangs, because the agent
     /// cannot refresh the report.
@@ -58,6 +60,7 @@ impl MemberReport {
         Self {
             replica,
             generation,
+            state_version: CatalogVersion(0),
             server,
             position,
             needs_repair: false,

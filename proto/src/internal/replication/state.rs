@@ -8,6 +8,7 @@
 //! A replica is *fenced* once it neither serves nor streams under an older generation.
 
 use super::replica::{ReplicaId, RestoreNonce};
+use super::size::GroupSize;
 use crate::{CatalogVersion, Generation, Lsn, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,10 +69,16 @@ impl GroupPhase {
 /// The replication state of a group with standbys. Only the catalog changes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationState {
-    /// The number of replicas (W) that must hold a write before it is acknowledged, including the
-    /// primary. It never changes.
+    /// The number of in-sync replicas (W) that hold every acknowledged write, including the primary.
     pub write_quorum: u32,
+    /// The number of replicas that PostgreSQL should wait for, including the primary. It exceeds
+    /// `write_quorum` while that is being raised, and is otherwise equal to it.
+    pub synchronous_quorum: u32,
     pub workers: BTreeSet<WorkerId>,
+    pub size: GroupSize,
+    /// The size that replaces `size` once a fencing quorum has stored this request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requested_size: Option<GroupSize>,
     /// The group's fencing token. Each attempt to choose a primary increments it.
     pub generation: Generation,
     /// The last activated primary. During a failover this is still the old primary.
@@ -95,17 +102,17 @@ pub struct ReplicationState {
 }
 
 impl ReplicationState {
-    /// Returns the state of a new group, in which only the primary is in sync.
-    pub fn initial(
-        primary: ReplicaId,
-        workers: BTreeSet<WorkerId>,
-        write_quorum: u32,
-        version: CatalogVersion,
-    ) -> Self {
+    /// Returns the state of a new group that will have `replicas` workers. Only the primary is in sync.
+    pub fn initial(primary: ReplicaId, workers: BTreeSet<WorkerId>, replicas: u32, version: CatalogVersion) -> Self {
         let only_primary = BTreeSet::from([primary]);
+        let size = GroupSize::of(replicas);
+
         Self {
-            write_quorum,
+            write_quorum: size.write_quorum(),
+            synchronous_quorum: size.write_quorum(),
             workers,
+            size,
+            requested_size: None,
             generation: Generation(1),
             primary,
             phase: GroupPhase::Steady,

@@ -82,7 +82,7 @@ async fn draining_upgrades_postgres_17_to_18_without_a_failed_request() {
     }
     wait_for_server(&new_dsn, "18").await;
     assert_keyword_search_finds_every_namespace(&client).await;
-    cluster.finish(&["was removed from the cluster with group g1"]).await;
+    cluster.finish(&["was removed from the cluster, where it was in group g1"]).await;
 }
 
 /// Returns the `bin` directory of a PostgreSQL `major` with pgvector. Without `candidate`, the agent

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const POLL_TIMEOUT: Duration = Duration::from_secs(180);
-const WORKER_REMOVED_LOG: &str = "was removed from the cluster with group g3";
+const WORKER_REMOVED_LOG: &str = "was removed from the cluster, where it was in group g3";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drained_and_removed_group_rejoins_only_when_empty() {

@@ -37,7 +37,7 @@ impl ControlLoop<'_> {
             MemberAction::Stop => {
                 if let (GroupPhase::HandingOver { .. }, PostgresState::Primary) = (state.phase, local.server) {
                     // Draining is best effort. The shutdown aborts the remaining transactions.
-                    let _ = replica.drain(replica_id, &state.synchronous_set, state.write_quorum).await;
+                    let _ = replica.drain(replica_id, &state.synchronous_set, state.synchronous_quorum).await;
                 }
 
                 if state.phase == GroupPhase::Steady {

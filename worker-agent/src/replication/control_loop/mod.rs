@@ -66,15 +66,21 @@ enum ControlLoopError {
     GenerationChanged,
 }
 
+/// The synchronous settings in effect, and the primary's flush LSN when they were first observed. A
+/// standby that has flushed this LSN holds every write that was acknowledged under earlier settings.
+struct Barrier {
+    synchronous_set: BTreeSet<ReplicaId>,
+    synchronous_quorum: u32,
+    lsn: Lsn,
+}
+
 /// The state that the loop carries between iterations.
 struct ControlLoop<'a> {
     member: &'a GroupMember,
     worker: &'a WorkerContext,
     started_at: Instant,
     standby_replies: StandbyReplies,
-    /// The synchronous set in effect, and the primary's flush LSN when that set was first observed.
-    /// A standby that has flushed this LSN holds every write acknowledged under earlier sets.
-    barrier: Option<(BTreeSet<ReplicaId>, Lsn)>,
+    barrier: Option<Barrier>,
     /// The last WAL comparison: the primary, the local position, the result and the time.
     last_comparison: Option<(ReplicaId, WalPosition, WalCompatibility, Instant)>,
     /// A primary that was found to be unrelated to the local data, and the time of that check.
@@ -213,6 +219,7 @@ impl ControlLoop<'_> {
             server: observed.as_ref().map_or_else(|server| *server, |observed| observed.server),
             position: observed.as_ref().ok().and_then(|observed| observed.position),
             synchronous_set: observed.as_ref().ok().and_then(|observed| observed.synchronous_set.clone()),
+            synchronous_quorum: observed.as_ref().map_or(0, |observed| observed.synchronous_quorum),
             wal_compatibility: WalCompatibility::Compatible,
             restored,
             damaged: self.failed_starts >= MAX_FAILED_STARTS,
@@ -255,7 +262,7 @@ impl ControlLoop<'_> {
         }
         self.report_kept_data(&local);
 
-        if action == MemberAction::Stop && local.lease_expired {
+        if action == MemberAction::Stop && local.lease_expired && state.needs_lease() {
             tracing::info!(
                 "the primary lease has expired, because neither the catalog's leader nor enough standbys are in \
                  contact: this server will not run as the primary until the leader is in contact again"
@@ -393,10 +400,10 @@ impl ControlLoop<'_> {
         self.member.cache_report(state, report);
     }
 
-    /// Builds a report, and moves the barrier if the synchronous set in effect has changed.
+    /// Builds a report, and moves the barrier if the synchronous settings in effect have changed.
     ///
-    /// `synchronous_set_version` and `caught_up` are filled in only while the set in effect equals
-    /// the one in `state`. The leader relies on both to remove a replica from the in-sync set.
+    /// `synchronous_set_version` and `caught_up` are filled in only while those settings equal the ones
+    /// in `state`. The leader relies on both to shrink the in-sync set and to raise the write quorum.
     fn build_report(
         &mut self,
         state: &ReplicationState,
@@ -407,18 +414,10 @@ impl ControlLoop<'_> {
             .is_some_and(|observed| matches!(observed.server, PostgresState::Following { .. }) && !observed.connected);
         let observed = observed.filter(|observed| observed.server == PostgresState::Primary);
 
-        let active_set = local.synchronous_set.as_ref().filter(|_| observed.is_some());
-        let lsn = local.position.map_or(Lsn(0), |position| position.lsn);
-        match active_set {
-            Some(set) if self.started_at.elapsed() > SYNCHRONOUS_SET_REPORT_DELAY => {
-                if self.barrier.as_ref().is_none_or(|(previous, _)| previous != set) {
-                    self.barrier = Some((set.clone(), lsn));
-                }
-            }
-            Some(_) | None => self.barrier = None,
-        }
+        self.update_barrier(state, local, observed);
+        let barrier = self.barrier.as_ref().filter(|_| local.has_synchronous_settings_of(state));
+        let barrier = barrier.map(|barrier| barrier.lsn);
 
-        let barrier = self.barrier.as_ref().filter(|(set, _)| *set == state.synchronous_set).map(|(_, lsn)| *lsn);
         let streaming = observed.map(|observed| &observed.streaming);
         let standbys_where = |has_flushed: &dyn Fn(Lsn) -> bool| {
             let all = streaming.into_iter().flatten();
@@ -428,6 +427,7 @@ impl ControlLoop<'_> {
         MemberReport {
             replica: local.replica,
             generation: state.generation,
+            state_version: state.changed_at,
             server: local.server,
             position: local.position,
             needs_repair: local.wal_compatibility.needs_repair() || local.damaged,
@@ -442,6 +442,33 @@ impl ControlLoop<'_> {
             unpromotable: self.worker.status.issues.blocks_promotion(),
             disk_stalled: self.worker.status.issues.contains(&IssueKind::DiskStalled),
         }
+    }
+
+    /// Keeps the barrier while its settings are in effect, and otherwise sets a new one if that is safe.
+    /// `primary` is the observation of a running primary.
+    fn update_barrier(&mut self, state: &ReplicationState, local: &LocalState, primary: Option<&ServerObservation>) {
+        let is_unchanged = |barrier: &Barrier| {
+            local.synchronous_set.as_ref() == Some(&barrier.synchronous_set)
+                && local.synchronous_quorum == barrier.synchronous_quorum
+        };
+        self.barrier = self.barrier.take().filter(|barrier| primary.is_some() && is_unchanged(barrier));
+
+        let (Some(primary), Some(synchronous_set)) = (primary, &local.synchronous_set) else { return };
+        if self.barrier.is_some() || self.started_at.elapsed() <= SYNCHRONOUS_SET_REPORT_DELAY {
+            return;
+        }
+
+        // Commits begin to wait for standbys only once the checkpointer has reloaded its configuration.
+        let enables_synchronous_commit = state.write_quorum == 1 && local.synchronous_quorum > 1;
+        if enables_synchronous_commit && !primary.is_checkpointer_idle {
+            return;
+        }
+
+        self.barrier = Some(Barrier {
+            synchronous_set: synchronous_set.clone(),
+            synchronous_quorum: local.synchronous_quorum,
+            lsn: local.position.map_or(Lsn(0), |position| position.lsn),
+        });
     }
 
     /// Resets the base backup backoff once streaming is stable.

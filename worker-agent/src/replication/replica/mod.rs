@@ -293,6 +293,7 @@ impl ReplicaServer {
     ///
     /// - Client connections are terminated first, unless this process has already done so for the
     ///   generation. A previous agent may have crashed between the generation record and that step.
+    ///   The first primary keeps its clients, because it may be serving when it gets its first standbys.
     /// - A checkpoint is started afterwards. The first one after a promotion would otherwise take
     ///   minutes, and a rewind may have to wait for it ([`Self::check_rewind_source`]).
     pub async fn apply_synchronous_set(
@@ -301,17 +302,18 @@ impl ReplicaServer {
         state: &ReplicationState,
         is_activating: bool,
     ) -> Result<(), ReplicaError> {
-        let ReplicationState { synchronous_set, write_quorum, generation, .. } = state;
+        let ReplicationState { synchronous_set, synchronous_quorum, generation, .. } = state;
         if is_activating {
             let session = self.owner_options()?.connect(QUERY_TIMEOUT).await?;
-            if self.terminated_generation.load(Ordering::Relaxed) != generation.0 {
+            let was_promoted = *generation != status::FIRST_GENERATION;
+            if was_promoted && self.terminated_generation.load(Ordering::Relaxed) != generation.0 {
                 terminate_clients(&session).await?;
             }
             let password = Secret::read(&self.password_file)?;
             bootstrap::grant_replication_access(&session, &self.database, &password).await?;
         }
 
-        let config = ReplicaConfig::Primary { primary: replica_id, synchronous_set, write_quorum: *write_quorum };
+        let config = ReplicaConfig::Primary { primary: replica_id, synchronous_set, write_quorum: *synchronous_quorum };
         self.apply_config(&config).await?;
 
         if is_activating {

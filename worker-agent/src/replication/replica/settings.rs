@@ -1,6 +1,6 @@
 //! Renders `atoll.replica.conf`, which sets a server's upstream and its synchronous standbys.
 //!
-//! The file repeats both in custom `atoll.*` settings. The agent queries those to learn which
+//! The file repeats these in custom `atoll.*` settings. The agent queries those to learn which
 //! configuration is in effect, without parsing `primary_conninfo` or `synchronous_standby_names`.
 //!
 //! The *synchronous set* is the primary plus the standbys that may confirm its commits.
@@ -74,13 +74,14 @@ impl ReplicaConfig<'_> {
             Self::Detached | Self::Primary { .. } | Self::Draining { .. } => (String::new(), quote_conf_value("")),
         };
 
-        let (set_names, standby_names) = match self {
+        let (set_names, quorum, standby_names) = match self {
             Self::Primary { primary, synchronous_set, write_quorum }
             | Self::Draining { primary, synchronous_set, write_quorum } => (
                 join_names(synchronous_set.iter()),
+                *write_quorum,
                 synchronous_standby_names(*primary, synchronous_set, *write_quorum),
             ),
-            Self::Detached | Self::Following { .. } => (String::new(), BLOCK_ALL_COMMITS.to_owned()),
+            Self::Detached | Self::Following { .. } => (String::new(), 0, BLOCK_ALL_COMMITS.to_owned()),
         };
 
         // Agents and coordinators compare this checksum with that of the effective
@@ -110,6 +111,7 @@ impl ReplicaConfig<'_> {
              synchronous_standby_names = {standby_names}\n\
              {STANDBYS_CHECKSUM_SETTING} = '{checksum}'\n\
              atoll.synchronous_set = '{set_names}'\n\
+             atoll.synchronous_quorum = '{quorum}'\n\
              default_transaction_read_only = {read_only}\n\
              hot_standby_feedback = on\n\
              max_standby_streaming_delay = 500ms\n\

@@ -33,6 +33,10 @@ pub struct ServerObservation {
     /// The synchronous set in the server's effective settings. `None` in a standby's configuration,
     /// which lists no real standby.
     pub synchronous_set: Option<BTreeSet<ReplicaId>>,
+    /// The number of replicas that a commit waits for, including this one. 0 without a synchronous set.
+    pub synchronous_quorum: u32,
+    /// True if the checkpointer has no reload of the configuration pending.
+    pub is_checkpointer_idle: bool,
     /// The standbys that stream from this server. Empty unless it is a primary.
     pub streaming: BTreeMap<ReplicaId, StandbyProgress>,
 }
@@ -72,6 +76,8 @@ impl ReplicaServer {
                 connected: false,
                 timeline: None,
                 synchronous_set: None,
+                synchronous_quorum: 0,
+                is_checkpointer_idle: false,
                 streaming: BTreeMap::new(),
             });
         }
@@ -160,12 +166,15 @@ async fn query_status(session: &PgSession) -> Result<Result<ServerObservation, R
     };
 
     let set_names: Option<String> = row.get("synchronous_set");
+    let quorum: Option<String> = row.get("synchronous_quorum");
     Ok(Ok(ServerObservation {
         server,
         position: Some(WalPosition { generation, lsn }),
         connected: row.get("connected"),
         timeline: last_generation.map(|row| row.get(1)),
         synchronous_set: set_names.as_deref().and_then(settings::parse_synchronous_set),
+        synchronous_quorum: quorum.and_then(|quorum| quorum.parse().ok()).unwrap_or(0),
+        is_checkpointer_idle: row.get("is_checkpointer_idle"),
         streaming,
     }))
 }

@@ -118,14 +118,14 @@ impl AcceptLossArgs {
     }
 }
 
-async fn require_group(group: &GroupName, client: &Client) -> Result<GroupInfo, CommandError> {
+pub(super) async fn require_group(group: &GroupName, client: &Client) -> Result<GroupInfo, CommandError> {
     let not_found = || CommandError::Failed(format!("there is no group {group}; see `atoll group list`"));
     fetch_group(group, client).await?.ok_or_else(not_found)
 }
 
 /// Waits until the group is steady at a generation after `previous_generation`, and returns its
 /// state.
-async fn wait_until_steady(
+pub(crate) async fn wait_until_steady(
     group: &GroupName,
     previous_generation: u64,
     client: &Client,
@@ -162,7 +162,7 @@ async fn wait_until_steady(
     }
 }
 
-fn print_group(group: &GroupInfo, output: &CliOutput) -> Result<(), CommandError> {
+pub(super) fn print_group(group: &GroupInfo, output: &CliOutput) -> Result<(), CommandError> {
     if output.json {
         let json = serde_json::to_string(group).expect("API types have only string keys, so they serialize");
         return output.print_line(json);
@@ -216,7 +216,7 @@ mod tests {
                 "position": {"generation": generation, "lsn": "0/5000148"}, "last_seen_seconds_ago": 71})
         };
         json!({"group": "g1", "state": "active", "generation": generation, "primary": primary, "phase": phase,
-            "in_sync": ["w1", "w2"], "members": [member("w1", false), member("w2", true)], "shards": 4, "bytes": 2048})
+            "replicas": 2, "write_quorum": 2, "in_sync": ["w1", "w2"], "members": [member("w1", false), member("w2", true)], "shards": 4, "bytes": 2048})
     }
 
     async fn run_failover(to: Option<&str>, later_states: &[Value]) -> (Result<(), CommandError>, FakeCoordinator) {

@@ -1,8 +1,9 @@
 //! `atoll group`: lists, drains, reactivates and removes groups. The subcommands that change a
-//! group's primary are in `failover.rs`.
+//! group's primary are in `failover.rs`, and the one that changes its size is in `replicas.rs`.
 
 use super::failover::{ACCEPT_LOSS_HELP, AcceptLossArgs, FAILOVER_HELP, FailoverArgs};
 use super::rebalance;
+use super::replicas::{SET_REPLICAS_HELP, SetReplicasArgs};
 use crate::commands::confirm::Confirmation;
 use crate::commands::signals::cancel_on_ctrl_c;
 use crate::output::error::CommandError;
@@ -41,6 +42,9 @@ a new `identity_file` in the agent's configuration.";
 pub(crate) enum GroupCommand {
     /// List groups. A group is a set of workers that store the same shards.
     List,
+    /// Change the number of a group's workers, while it serves requests.
+    #[command(after_help = SET_REPLICAS_HELP)]
+    SetReplicas(SetReplicasArgs),
     /// Promote a standby to primary in a healthy group (planned switchover).
     #[command(after_help = FAILOVER_HELP)]
     Failover(FailoverArgs),
@@ -103,6 +107,7 @@ impl GroupCommand {
                 let response = client.get("/v1/admin/groups").await?;
                 output.print_response(&response, |list: GroupList| groups_table(&list.groups))
             }
+            Self::SetReplicas(args) => args.run(client, output).await,
             Self::Failover(args) => args.run(client, output).await,
             Self::AcceptLoss(args) => args.run(client, output).await,
             Self::AcknowledgeLoss { group } => {
@@ -233,7 +238,21 @@ pub(super) fn groups_table(groups: &[GroupInfo]) -> String {
     let header =
         ["GROUP", "STATE", "GEN>", "PRIMARY", if has_standbys { "PHASE" } else { "MEMBERS" }, "SHARDS>", "SIZE>"];
     let summary = format_table(&header, rows);
-    if has_standbys { format!("{summary}\n\n{}", members_table(groups)) } else { summary }
+    if !has_standbys {
+        return summary;
+    }
+
+    let mut sections = vec![summary, members_table(groups)];
+    sections.extend(groups.iter().filter(|group| group.resizing).map(describe_resize));
+    sections.join("\n\n")
+}
+
+fn describe_resize(group: &GroupInfo) -> String {
+    let GroupInfo { group: name, replicas, write_quorum, leaving, .. } = group;
+    let workers = pluralize(*replicas, "worker");
+    let removal = if leaving.is_empty() { String::new() } else { format!(", without {}", leaving.join(" and ")) };
+
+    format!("group {name} is changing to {workers}{removal}; its write quorum is {write_quorum}")
 }
 
 fn format_members(group: &GroupInfo) -> String {
@@ -269,7 +288,7 @@ mod tests {
     use serde_json::Value;
 
     fn group(state: &str, shards: u32) -> Value {
-        json!({"group":"g1","state":state,"generation":1,"primary":"w1","in_sync":["w1"],
+        json!({"group":"g1","state":state,"generation":1,"primary":"w1","in_sync":["w1"],"replicas":1,"write_quorum":1,
                "members":[{"worker":"w1","role":"primary","up":false,"lag_bytes":0}],"shards":shards,"bytes":2048})
     }
 

@@ -2,12 +2,13 @@
 
 pub(crate) mod archive;
 pub(crate) mod doctor;
-mod failover;
+pub(crate) mod failover;
 pub(crate) mod groups;
 pub(crate) mod keys;
 pub(crate) mod moves;
 pub(crate) mod rebalance;
 mod recover;
+pub(crate) mod replicas;
 pub(crate) mod reshard;
 pub(crate) mod resize;
 pub(crate) mod status;

@@ -178,6 +178,7 @@ pub(super) fn workers_table(workers: &[WorkerInfo]) -> String {
             worker.worker.clone(),
             worker.group.clone(),
             worker.role.clone(),
+            worker.location.host.clone(),
             mode.to_owned(),
             yes_no(worker.up),
             worker.postgres.clone(),
@@ -186,7 +187,7 @@ pub(super) fn workers_table(workers: &[WorkerInfo]) -> String {
         ]
     });
 
-    format_table(&["WORKER", "GROUP", "ROLE", "MODE", "UP", "POSTGRESQL", "PGVECTOR", "SIZE>"], rows)
+    format_table(&["WORKER", "GROUP", "ROLE", "HOST", "MODE", "UP", "POSTGRESQL", "PGVECTOR", "SIZE>"], rows)
 }
 
 pub(super) fn coordinators_table(cluster: &ClusterInfo) -> String {

@@ -45,7 +45,8 @@ impl Catalog {
             job.cleanups = cleanups_on(job, |group| self.groups.contains_key(&group)).collect();
         }
 
-        let workers = group.members.iter().filter_map(|member| self.workers.remove(member)).map(tombstone_of).collect();
+        let members = group.members.iter().filter_map(|member| self.workers.remove(member));
+        let workers = members.map(tombstone_of).chain(group.removed_workers).collect();
         let removed = RemovedGroup { name: group.name, workers, removed_at: CatalogVersion(version) };
         self.removed_groups.insert(id, removed);
         debug_assert!(self.workers.values().all(|worker| worker.group != id), "no worker outlives its group");
@@ -92,8 +93,11 @@ impl Catalog {
         };
         let is_match = |tombstone: &RemovedWorker| tombstone.uid == worker.uid || (!is_member && same_data(tombstone));
 
-        let removed = self.removed_groups.values().find(|removed| removed.workers.iter().any(is_match))?;
-        Some(CommandRejection::WorkerRemoved { name: worker.name.to_string(), group: removed.name.to_string() })
+        let of_removed_groups = self.removed_groups.values().map(|group| (&group.name, &group.workers));
+        let of_groups = self.groups.values().map(|group| (&group.name, &group.removed_workers));
+        let (group, _) = of_removed_groups.chain(of_groups).find(|(_, tombstones)| tombstones.iter().any(is_match))?;
+
+        Some(CommandRejection::WorkerRemoved { name: worker.name.to_string(), group: group.to_string() })
     }
 
     /// Returns the worker that already uses a new agent's database, as happens when a second agent
@@ -113,7 +117,7 @@ impl Catalog {
     }
 }
 
-fn tombstone_of(worker: Worker) -> RemovedWorker {
+pub(super) fn tombstone_of(worker: Worker) -> RemovedWorker {
     RemovedWorker {
         uid: worker.uid,
         system_identifier: worker.server_info.system_identifier,

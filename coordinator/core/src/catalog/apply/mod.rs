@@ -145,6 +145,7 @@ impl Catalog {
             }
             CatalogCommand::RequestRunState { requested } => self.request_run_state(version, requested),
             CatalogCommand::SetGroupState { id, state } => self.set_group_state(version, id, state),
+            CatalogCommand::ResizeGroup { id, primary, size } => self.resize_group(version, id, primary, size),
             CatalogCommand::RemoveGroup { id, lost } => self.remove_group(version, id, lost),
             CatalogCommand::ChangeGroup { id, decided_at, change } => {
                 self.change_group(version, id, decided_at, change)
@@ -336,6 +337,7 @@ impl Catalog {
             state: GroupState::Active,
             state_changed_at: CatalogVersion(0),
             replication: self.initial_replication_state(version, id, first_member),
+            removed_workers: Vec::new(),
         };
 
         self.groups.insert(group_id, group);
@@ -514,6 +516,7 @@ fn new_worker(registration: WorkerRegistration, group: GroupId) -> Worker {
         pooler,
         server_info,
         capacity,
+        location,
         archives,
         incarnation: _,
         follows_primary: _,
@@ -521,7 +524,20 @@ fn new_worker(registration: WorkerRegistration, group: GroupId) -> Worker {
 
     let capacity = capacity.max(1);
     let replaced_uids = BTreeSet::new();
-    Worker { uid, name, group, mode, agent_url, postgres, pooler, server_info, capacity, archives, replaced_uids }
+    Worker {
+        uid,
+        name,
+        group,
+        mode,
+        agent_url,
+        postgres,
+        pooler,
+        server_info,
+        capacity,
+        location,
+        archives,
+        replaced_uids,
+    }
 }
 
 #[cfg(test)]

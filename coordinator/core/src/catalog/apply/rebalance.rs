@@ -248,6 +248,8 @@ fn skip_reason(rejection: &CommandRejection) -> MoveSkipReason {
         | CommandRejection::WorkerReplaced { .. }
         | CommandRejection::GroupTaken { .. }
         | CommandRejection::GroupFull { .. }
+        | CommandRejection::ResizePending { .. }
+        | CommandRejection::MembersChanged { .. }
         | CommandRejection::ReplicationUnsupported { .. }
         | CommandRejection::DataDirectoryChanged { .. }
         | CommandRejection::GroupMismatch { .. }

@@ -166,8 +166,7 @@ fn move_waits_until_both_groups_are_steady_and_have_quorum() {
     let moves = moves_off_first_group(&catalog);
     catalog.apply(5, apply_plan("p", 4, moves));
     let replica = ReplicaId { worker: WorkerId(2), incarnation: Incarnation(1) };
-    let steady =
-        |write_quorum| ReplicationState::initial(replica, [replica.worker].into(), write_quorum, CatalogVersion(4));
+    let steady = |replicas| ReplicationState::initial(replica, [replica.worker].into(), replicas, CatalogVersion(4));
     let fencing = ReplicationState { phase: GroupPhase::Fencing { preferred: None }, ..steady(1) };
     let next = |source: &ReplicationState, target: &ReplicationState| {
         let mut catalog = catalog.clone();

@@ -85,7 +85,7 @@ fn single_worker_group_has_no_replication_state() {
 fn first_worker_creates_group_and_others_join_until_full() {
     let mut catalog = three_members();
     let workers = (2..5).map(WorkerId).collect();
-    let initial = ReplicationState::initial(replica(2), workers, 2, CatalogVersion(4));
+    let initial = ReplicationState::initial(replica(2), workers, 3, CatalogVersion(4));
     let group = &catalog.groups[&GROUP];
     assert_eq!((replication(&catalog), group.primary, group.generation), (&initial, WorkerId(2), Generation(1)));
     assert_eq!((group.members.len(), &group.in_sync), (3, &vec![WorkerId(2)]));
@@ -109,7 +109,7 @@ fn agent_without_replication_support_is_rejected() {
     let mut catalog = three_members();
     for unsupported in [worker("w9"), WorkerRegistration { incarnation: None, ..member("w2", "g") }] {
         let rejection = expect_rejection(register(&mut catalog, 5, unsupported));
-        assert!(matches!(rejection, CommandRejection::ReplicationUnsupported { replicas: 3, .. }), "{rejection}");
+        assert!(matches!(rejection, CommandRejection::ReplicationUnsupported { .. }), "{rejection}");
     }
 }
 
@@ -377,4 +377,46 @@ fn restore_nonces_leave_catalog_version_unchanged() {
     let command = CatalogCommand::ChangeGroup { id: GROUP, decided_at: replication(&catalog).changed_at, change };
     assert_eq!(catalog.apply(6, command), CommandOutcome::Done);
     assert_eq!((catalog.version, replication(&catalog).restore_nonces.len()), (CatalogVersion(5), 1));
+}
+
+#[test]
+fn single_worker_gets_a_replication_state_and_admits_standbys_once_the_resize_begins() {
+    let mut catalog = Catalog::default();
+    catalog.apply(1, testing::init(4, 1));
+    register(&mut catalog, 2, member("w2", "g"));
+
+    let resize =
+        |replicas| CatalogCommand::ResizeGroup { id: GROUP, primary: replica(2), size: GroupSize::of(replicas) };
+    assert_eq!(catalog.apply(3, resize(1)), CommandOutcome::Unchanged);
+    assert!(catalog.groups[&GROUP].replication.is_none());
+
+    assert_eq!(catalog.apply(4, resize(3)), CommandOutcome::Done);
+    assert!(catalog.groups[&GROUP].can_acknowledge());
+    let early = expect_rejection(register(&mut catalog, 5, member("w3", "g")));
+    assert!(matches!(early, CommandRejection::ResizePending { .. }));
+
+    apply_change(&mut catalog, 6, ReplicationChange::BeginResize);
+    let external = WorkerRegistration { incarnation: None, ..member("w3", "g") };
+    let external = expect_rejection(register(&mut catalog, 7, external));
+    assert!(matches!(external, CommandRejection::ReplicationUnsupported { .. }));
+
+    register(&mut catalog, 8, member("w3", "g"));
+    assert_eq!(catalog.groups[&GROUP].members, [WorkerId(2), WorkerId(8)]);
+}
+
+#[test]
+fn removed_worker_cannot_rejoin_but_its_name_can_be_reused() {
+    let mut catalog = three_members();
+    let size = GroupSize { replicas: 3, leaving: [WorkerId(4)].into() };
+    catalog.apply(5, CatalogCommand::ResizeGroup { id: GROUP, primary: replica(2), size });
+    apply_change(&mut catalog, 6, ReplicationChange::BeginResize);
+    apply_change(&mut catalog, 7, ReplicationChange::RemoveWorker { worker: WorkerId(4) });
+
+    let returned = expect_rejection(register(&mut catalog, 8, member("w4", "g")));
+    assert!(matches!(returned, CommandRejection::WorkerRemoved { .. }));
+
+    let replacement = WorkerRegistration { name: "w4".parse().unwrap(), ..member("new", "g") };
+    register(&mut catalog, 9, replacement);
+    assert_eq!(catalog.groups[&GROUP].members, [2, 3, 9].map(WorkerId));
+    assert_eq!(catalog.workers.len(), 3);
 }

@@ -237,9 +237,10 @@ impl FailoverWorld {
 
         let confirmed = compared.iter().filter(|index| self.copies.members.contains_key(index));
         let reports = confirmed.filter_map(|index| self.members[*index].report(self.now, self.bug));
+        let state = self.states.last().unwrap().clone();
+        let reports = reports.filter(|report| state.workers.contains(&report.replica.worker));
         let reports: Vec<ReceivedReport> = reports.map(|report| ReceivedReport { report, age_ms: 0 }).collect();
 
-        let state = self.states.last().unwrap().clone();
         let Some(change) = plan_fence_all(&state, &reports, FailoverTiming::DEFAULT) else { return };
         self.copies.is_verified = true;
         self.propose(state.changed_at, change);
@@ -303,9 +304,9 @@ impl FailoverWorld {
         self.copies = CatalogCopies::default();
         self.catalog_version += 1_000_000;
 
-        let ReplicationState { workers, write_quorum, .. } = ReplicationState::clone(&self.states[0]);
+        let ReplicationState { workers, size, .. } = ReplicationState::clone(&self.states[0]);
         let version = CatalogVersion(self.catalog_version);
-        let initial = ReplicationState::initial(self.members[founder].replica, workers, write_quorum, version);
+        let initial = ReplicationState::initial(self.members[founder].replica, workers, size.replicas, version);
         self.states = vec![Rc::new(initial)];
         self.heal();
         self.drop_coordinator_messages();

@@ -83,6 +83,7 @@ impl SimulatedLeader {
         }
 
         self.reports.insert(report.replica.worker, (report, now));
+        self.reports.retain(|worker, _| self.view.workers.contains(worker));
     }
 
     /// Updates the timers of the primary's failure, and returns the evidence about its health.
@@ -173,7 +174,7 @@ impl FailoverWorld {
         }
 
         for index in 0..self.members.len() {
-            if self.one_in(2) {
+            if view.workers.contains(&self.members[index].replica.worker) && self.one_in(2) {
                 // Any coordinator may send the state, so some updates are several versions old.
                 let versions_behind = if self.one_in(8) { 1 + self.random_below(4) as usize } else { 0 };
                 let stale_state = self.states[self.states.len().saturating_sub(1 + versions_behind)].clone();
@@ -255,6 +256,19 @@ impl FailoverWorld {
             next.generation = Generation(state.generation.0 + 1);
         }
 
+        if let ReplicationChange::SetSynchronousQuorum { quorum } = change {
+            match self.bug {
+                Some(FailoverBug::RaisesWriteQuorumFirst) => next.write_quorum = quorum,
+                // The catalog keeps its quorum, and only the primary's setting changes.
+                Some(FailoverBug::LowersSynchronousQuorumFirst) if quorum < state.write_quorum => {
+                    let primary = self.index_of(state.primary.worker);
+                    self.members[primary].synchronous_quorum = quorum;
+                    return;
+                }
+                _ => {}
+            }
+        }
+
         self.count_change(&state, change);
         self.oracle.on_state_change(&state, &next, self.now, &self.members);
         self.copies.record(&next);
@@ -275,7 +289,14 @@ impl FailoverWorld {
             }
             ReplicationChange::SetInSync { .. } => self.stats.leaves += 1,
             ReplicationChange::RecordNonces { .. } => self.stats.nonce_records += 1,
+            ReplicationChange::RaiseWriteQuorum { .. } => self.stats.raised_quorums += 1,
+            ReplicationChange::SetSynchronousQuorum { quorum } => {
+                self.stats.lowered_quorums += u64::from(quorum < state.write_quorum);
+            }
+            ReplicationChange::RemoveWorker { .. } => self.stats.removed_workers += 1,
             ReplicationChange::Fence { .. }
+            | ReplicationChange::RequestSize { .. }
+            | ReplicationChange::BeginResize
             | ReplicationChange::Promote { .. }
             | ReplicationChange::SetSynchronousSet { .. }
             | ReplicationChange::AllowRepair { .. }

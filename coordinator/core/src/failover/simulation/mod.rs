@@ -7,7 +7,8 @@
 //! checks safety throughout. A mutation test verifies that the oracle detects deliberately injected
 //! protocol bugs.
 //!
-//! In some runs, the catalog goes back in time, or an emptied worker founds the group again.
+//! In some runs, the catalog goes back in time, or an emptied worker founds the group again. In others, an
+//! operator keeps changing the group's size.
 //!
 //! The model omits `AcceptLoss`, agent shutdown, unpromotable standbys and refused connections.
 
@@ -15,6 +16,7 @@ mod catalog_loss;
 mod drivers;
 mod faults;
 mod oracle;
+mod resizing;
 mod servers;
 mod streaming;
 mod world;
@@ -57,6 +59,9 @@ fn random_faults_lose_no_acknowledged_write_and_group_recovers() {
         catalog_restores,
         catalog_recoveries,
         unverified_fences,
+        raised_quorums: _,
+        lowered_quorums: _,
+        removed_workers: _,
         max_recovery_ms: _,
         needs_operator,
     } = stats;
@@ -75,16 +80,39 @@ fn random_faults_lose_no_acknowledged_write_and_group_recovers() {
 }
 
 #[test]
+fn resizing_under_random_faults_loses_no_acknowledged_write_and_completes() {
+    let mut stats = FailoverStats::default();
+    for seed in 0..seed_count() {
+        match FailoverWorld::resizing(seed, None).run() {
+            Ok(run_stats) => stats.add(run_stats),
+            Err(error) => panic!("seed {seed}: {error}"),
+        }
+    }
+    println!("{} seeds: {stats:?}", seed_count());
+
+    // Guard against a vacuous pass.
+    let counts = [stats.raised_quorums, stats.lowered_quorums, stats.removed_workers, stats.failovers];
+    assert!(counts.iter().all(|count| *count > seed_count() / 10), "{counts:?}");
+    assert!(stats.needs_operator <= seed_count() / 100, "{}", stats.needs_operator);
+}
+
+#[test]
 fn every_injected_bug_is_detected() {
-    let undetected: Vec<FailoverBug> = FailoverBug::ALL.into_iter().filter(|bug| !is_detected(*bug)).collect();
-    assert!(undetected.is_empty(), "{undetected:?}");
+    let undetected = FailoverBug::ALL.into_iter().filter(|bug| !is_detected(*bug, FailoverWorld::new));
+    assert_eq!(undetected.collect::<Vec<_>>(), []);
+}
+
+#[test]
+fn every_injected_resizing_bug_is_detected() {
+    let undetected = FailoverBug::RESIZING.into_iter().filter(|bug| !is_detected(*bug, FailoverWorld::resizing));
+    assert_eq!(undetected.collect::<Vec<_>>(), []);
 }
 
 /// Returns true if some seed turns `bug` into a safety violation, such as a lost write or a second
 /// primary. A failure to recover does not count.
-fn is_detected(bug: FailoverBug) -> bool {
+fn is_detected(bug: FailoverBug, create_world: fn(u64, Option<FailoverBug>) -> FailoverWorld) -> bool {
     let safety_violation =
-        |seed| FailoverWorld::new(seed, Some(bug)).run().err().filter(|error| !error.starts_with(STUCK_PREFIX));
+        |seed| create_world(seed, Some(bug)).run().err().filter(|error| !error.starts_with(STUCK_PREFIX));
     let mut candidate_seeds = KNOWN_FAILING_SEEDS.into_iter().chain(0..MAX_SEEDS_PER_BUG.max(seed_count()));
     let found = candidate_seeds.find_map(|seed| safety_violation(seed).map(|error| (seed, error)));
     if let Some((seed, error)) = &found {

@@ -8,6 +8,7 @@
 //! 5. After recovery, every member has every acknowledged write.
 //! 6. An agent keeps a replaced primary running for at most one lease after a successor was chosen,
 //!    or after the last message from before that choice arrived. This bounds stale reads.
+//! 7. When the write quorum rises, that many in-sync replicas hold every acknowledged write.
 //!
 //! A generation is one attempt to choose a primary. It is activated when its candidate becomes the
 //! primary in the catalog.
@@ -77,7 +78,7 @@ impl SafetyOracle {
         }
     }
 
-    /// Checks properties 3 and 4 when the catalog applies a change.
+    /// Checks properties 3, 4 and 7 when the catalog applies a change.
     pub(super) fn on_state_change(
         &mut self,
         before: &ReplicationState,
@@ -87,6 +88,10 @@ impl SafetyOracle {
     ) {
         if after.generation < before.generation {
             self.record_violation("the generation decreased".to_owned());
+        }
+
+        if after.write_quorum > before.write_quorum {
+            self.check_write_quorum(after, members);
         }
 
         if let GroupPhase::Promoting { .. } = after.phase {
@@ -104,6 +109,20 @@ impl SafetyOracle {
             && !self.is_exempt(primary)
         {
             self.check_has_all_writes(primary, "the new primary");
+        }
+    }
+
+    /// Checks property 7. A replica whose data has been lost counts, because no failover relies on it.
+    fn check_write_quorum(&mut self, state: &ReplicationState, members: &[SimulatedMember]) {
+        let is_intact = |member: &&SimulatedMember| {
+            let is_usable = !matches!(member.server, PostgresState::Unusable { .. });
+            state.in_sync.contains(&member.replica) && member.restored_at.is_none() && is_usable
+        };
+        let intact: Vec<&SimulatedMember> = members.iter().filter(is_intact).collect();
+
+        let count_lacking = |write: u64| intact.iter().filter(|member| !member.has_write(write)).count();
+        if let Some(write) = self.acknowledged.iter().find(|write| count_lacking(**write) >= state.fencing_quorum()) {
+            self.record_violation(format!("a fencing quorum lacks acknowledged write {write}"));
         }
     }
 
@@ -151,8 +170,8 @@ impl SafetyOracle {
     }
 
     /// Checks property 5.
-    pub(super) fn check_final_state(&mut self, members: &[SimulatedMember]) {
-        for member in members {
+    pub(super) fn check_final_state(&mut self, state: &ReplicationState, members: &[SimulatedMember]) {
+        for member in members.iter().filter(|member| state.workers.contains(&member.replica.worker)) {
             self.check_has_all_writes(member, "the recovered member");
         }
     }

@@ -47,6 +47,8 @@ pub(super) struct SimulatedMember {
     pub(super) server: PostgresState,
     /// The persisted `synchronous_standby_names`. `None` blocks all acknowledgements.
     pub(super) synchronous_set: Option<BTreeSet<ReplicaId>>,
+    /// The number of replicas that a commit waits for. It is persisted with `synchronous_set`.
+    pub(super) synchronous_quorum: u32,
     /// Identifies the server's current run. Connections do not survive a restart.
     pub(super) start_count: u64,
     /// Primary only: each standby's reported flush LSN, and the time of that report.
@@ -87,6 +89,7 @@ struct DiskSnapshot {
     wal: Vec<WalRecord>,
     server: PostgresState,
     synchronous_set: Option<BTreeSet<ReplicaId>>,
+    synchronous_quorum: u32,
     state: Rc<ReplicationState>,
     nonces: LocalNonces,
 }
@@ -103,6 +106,7 @@ impl SimulatedMember {
             flushed: usize::from(is_primary),
             server: if is_primary { PostgresState::Primary } else { PostgresState::Unusable { can_rewind: false } },
             synchronous_set: None,
+            synchronous_quorum: state.synchronous_quorum,
             start_count: 1,
             acked: BTreeMap::new(),
             pending_commits: Vec::new(),
@@ -112,7 +116,7 @@ impl SimulatedMember {
             disk_stalled_until: 0,
             agent_up: true,
             agent_paused_until: 0,
-            state: Some(state.clone()),
+            state: state.workers.contains(&replica.worker).then(|| state.clone()),
             barrier: None,
             lease_renewed_at: 0,
             standby_renewed_at: 0,
@@ -194,7 +198,7 @@ impl SimulatedMember {
         let is_observed = self.is_agent_running(now) && self.is_serving(now);
         let Some(mut state) = self.state.clone().filter(|_| is_observed) else { return false };
         match bug {
-            Some(FailoverBug::OneStandbyRenewsLease) => Rc::make_mut(&mut state).write_quorum = 2,
+            Some(FailoverBug::OneStandbyRenewsLease) => Rc::make_mut(&mut state).synchronous_quorum = 2,
             Some(FailoverBug::OutsiderRenewsLease) => {
                 Rc::make_mut(&mut state).synchronous_set.extend(self.acked.keys());
             }
@@ -214,6 +218,7 @@ impl SimulatedMember {
             server: self.server,
             position: self.position(now),
             synchronous_set: self.synchronous_set.clone(),
+            synchronous_quorum: self.synchronous_quorum,
             restored: self.is_restored(state, bug),
             damaged: false,
             wal_compatibility: self.wal_compatibility(),
@@ -285,6 +290,7 @@ impl SimulatedMember {
                     replicas.extend(self.acked.keys());
                 }
                 self.synchronous_set = Some(replicas);
+                self.synchronous_quorum = state.synchronous_quorum;
                 self.barrier = Some((state.changed_at, self.wal.len()));
             }
             MemberAction::Nothing => {
@@ -362,6 +368,7 @@ impl SimulatedMember {
             wal: self.wal[..self.flushed].to_vec(),
             server: self.server,
             synchronous_set: self.synchronous_set.clone(),
+            synchronous_quorum: self.synchronous_quorum,
             state,
             nonces: self.nonces,
         });
@@ -388,6 +395,7 @@ impl SimulatedMember {
         self.flushed = snapshot.wal.len();
         self.wal = snapshot.wal;
         self.synchronous_set = snapshot.synchronous_set;
+        self.synchronous_quorum = snapshot.synchronous_quorum;
         self.barrier = None;
         self.server = match snapshot.server {
             PostgresState::Primary | PostgresState::Stopped { standby: false } => {
@@ -446,7 +454,8 @@ impl SimulatedMember {
         let streaming = connected.clone().map(|(replica, _)| *replica).collect();
         let mut caught_up = BTreeSet::new();
         if let Some((_, barrier_lsn)) = self.barrier {
-            let skips_barrier = bug == Some(FailoverBug::LeavesWithoutBarrier);
+            let skips_barrier = bug == Some(FailoverBug::LeavesWithoutBarrier)
+                || (bug == Some(FailoverBug::RaisesWithoutBarrier) && state.synchronous_quorum > state.write_quorum);
             caught_up = connected
                 .filter(|(_, (end_lsn, _))| skips_barrier || *end_lsn >= barrier_lsn)
                 .map(|(replica, _)| *replica)
@@ -460,6 +469,7 @@ impl SimulatedMember {
         Some(MemberReport {
             replica: self.replica,
             generation: state.generation,
+            state_version: state.changed_at,
             server,
             position,
             needs_repair: self.diverged,

@@ -50,6 +50,7 @@ impl FailoverWorld {
         member.append(generation, id, Some(write));
         let end_lsn = member.wal.len();
         member.pending_commits.push(PendingCommit { write, end_lsn, started_at: now });
+        self.release_commits(to);
     }
 
     fn acknowledge(&mut self, index: usize, commit: PendingCommit) {
@@ -57,7 +58,7 @@ impl FailoverWorld {
         self.oracle.on_acknowledged(&self.members[index], commit, self.states.last().unwrap(), &self.members);
     }
 
-    /// Acknowledges the commits that `write_quorum - 1` synchronous standbys have flushed.
+    /// Acknowledges the commits that the synchronous quorum has flushed.
     pub(super) fn release_commits(&mut self, index: usize) {
         let member = &self.members[index];
         let Some(synchronous_set) = &member.synchronous_set else { return };
@@ -65,12 +66,12 @@ impl FailoverWorld {
             return;
         }
 
-        let needed = self.states[0].write_quorum as usize - 1;
         let counted =
             member.acked.iter().filter(|(replica, _)| synchronous_set.contains(replica) && **replica != member.replica);
         let mut flush_lsns: Vec<usize> = counted.map(|(_, (lsn, _))| *lsn).collect();
+        flush_lsns.push(usize::MAX);
         flush_lsns.sort_unstable_by(|a, b| b.cmp(a));
-        let Some(lsn) = flush_lsns.get(needed - 1).copied() else { return };
+        let Some(lsn) = flush_lsns.get(member.synchronous_quorum as usize - 1).copied() else { return };
 
         let (released, waiting): (Vec<PendingCommit>, Vec<PendingCommit>) =
             member.pending_commits.iter().copied().partition(|commit| commit.end_lsn <= lsn);
@@ -213,8 +214,13 @@ impl FailoverWorld {
         state.phase == GroupPhase::Steady
             && state.synchronous_set == state.in_sync
             && state.repairing.is_none()
-            && state.in_sync.len() == self.members.len()
+            && !state.is_resizing()
+            && state.in_sync.len() == state.workers.len()
             && primary.synchronous_set.as_ref() == Some(&state.synchronous_set)
-            && self.members.iter().all(|member| is_healthy(member) && has_primary_wal(member))
+            && state
+                .workers
+                .iter()
+                .map(|worker| &self.members[self.index_of(*worker)])
+                .all(|member| is_healthy(member) && has_primary_wal(member))
     }
 }

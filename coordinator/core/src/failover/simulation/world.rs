@@ -79,6 +79,12 @@ pub(super) enum FailoverBug {
     ForgottenGenerationReused,
     /// A member replaces its data from a primary with another system identifier.
     UnrelatedDataReplaced,
+    /// The write quorum rises before PostgreSQL waits for more replicas.
+    RaisesWriteQuorumFirst,
+    /// The write quorum rises before the added replicas hold the earlier writes.
+    RaisesWithoutBarrier,
+    /// PostgreSQL waits for fewer replicas before the write quorum has fallen.
+    LowersSynchronousQuorumFirst,
 }
 
 impl FailoverBug {
@@ -107,6 +113,10 @@ impl FailoverBug {
         Self::ForgottenGenerationReused,
         Self::UnrelatedDataReplaced,
     ];
+
+    /// The bugs that only a resize exposes.
+    pub(super) const RESIZING: [Self; 3] =
+        [Self::RaisesWriteQuorumFirst, Self::RaisesWithoutBarrier, Self::LowersSynchronousQuorumFirst];
 }
 
 /// Event counts of one or more runs.
@@ -131,6 +141,9 @@ pub(super) struct FailoverStats {
     pub(super) catalog_recoveries: u64,
     /// Failovers that started because too few in-sync replicas confirmed a restored catalog.
     pub(super) unverified_fences: u64,
+    pub(super) raised_quorums: u64,
+    pub(super) lowered_quorums: u64,
+    pub(super) removed_workers: u64,
     pub(super) max_recovery_ms: u64,
     /// Runs that ended without a fencing quorum, because one replica was lost while another was
     /// being repaired. Only an operator can resolve that.
@@ -155,6 +168,9 @@ impl FailoverStats {
             catalog_restores,
             catalog_recoveries,
             unverified_fences,
+            raised_quorums,
+            lowered_quorums,
+            removed_workers,
             max_recovery_ms,
             needs_operator,
         } = other;
@@ -173,6 +189,9 @@ impl FailoverStats {
         self.catalog_restores += catalog_restores;
         self.catalog_recoveries += catalog_recoveries;
         self.unverified_fences += unverified_fences;
+        self.raised_quorums += raised_quorums;
+        self.lowered_quorums += lowered_quorums;
+        self.removed_workers += removed_workers;
         self.needs_operator += needs_operator;
         self.max_recovery_ms = self.max_recovery_ms.max(max_recovery_ms);
     }
@@ -205,6 +224,9 @@ pub(super) struct FailoverWorld {
     pub(super) loses_catalog: bool,
     /// True if this run ends with an emptied worker that founds the group again.
     refounds_group: bool,
+    /// True if an operator changes the group's size in this run.
+    resizes: bool,
+    /// The machines. In a run that resizes, some are outside the group.
     pub(super) members: Vec<SimulatedMember>,
     pub(super) leaders: Vec<SimulatedLeader>,
     /// The `(from, to)` pairs of nodes between which messages are dropped.
@@ -225,14 +247,24 @@ impl FailoverWorld {
     /// Creates a group of 3 members with a write quorum of 2. Some seeds get 2 members instead, or
     /// 5 with a write quorum of 3.
     pub(super) fn new(seed: u64, bug: Option<FailoverBug>) -> Self {
-        let (count, write_quorum) = match seed % 8 {
-            0 => (2, 2),
-            1 | 2 => (5, 3),
-            _ => (3, 2),
+        let replicas = match seed % 8 {
+            0 => 2,
+            1 | 2 => 5,
+            _ => 3,
         };
-        let workers = (1..=count).map(WorkerId).collect();
+        Self::with_machines(seed, bug, replicas, replicas)
+    }
+
+    /// Creates 5 machines, of which 1 or 3 are in the group at first. An operator changes that number.
+    pub(super) fn resizing(seed: u64, bug: Option<FailoverBug>) -> Self {
+        let replicas = if seed.is_multiple_of(2) { 1 } else { 3 };
+        Self { resizes: true, refounds_group: false, ..Self::with_machines(seed, bug, 5, replicas) }
+    }
+
+    fn with_machines(seed: u64, bug: Option<FailoverBug>, count: u64, replicas: u64) -> Self {
+        let workers = (1..=replicas).map(WorkerId).collect();
         let primary = ReplicaId { worker: WorkerId(1), incarnation: Incarnation(1) };
-        let initial = Rc::new(ReplicationState::initial(primary, workers, write_quorum, CatalogVersion(1)));
+        let initial = Rc::new(ReplicationState::initial(primary, workers, replicas as u32, CatalogVersion(1)));
 
         Self {
             rng_state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x1234_5678_9abc_def1,
@@ -242,6 +274,7 @@ impl FailoverWorld {
             copies: CatalogCopies::default(),
             loses_catalog: seed % 5 == 2,
             refounds_group: seed % 15 == 1,
+            resizes: false,
             members: (1..=count).map(|worker| SimulatedMember::new(worker, &initial)).collect(),
             leaders: (0..2).map(|_| SimulatedLeader::new(initial.clone(), 0)).collect(),
             states: vec![initial],
@@ -271,7 +304,7 @@ impl FailoverWorld {
         let since = self.now;
         for _ in 0..MAX_RECOVERY_STEPS {
             if self.is_recovered() && !self.copies.is_restored() {
-                self.oracle.check_final_state(&self.members);
+                self.oracle.check_final_state(self.states.last().unwrap(), &self.members);
                 self.stats.max_recovery_ms = self.now - since;
                 return self.oracle.violation.take().map_or(Ok(self.stats), Err);
             }
@@ -325,6 +358,13 @@ impl FailoverWorld {
 
     fn step(&mut self) -> Result<(), String> {
         self.now += self.random_below(20);
+
+        if self.resizes && !self.healed && self.one_in(400) {
+            self.request_resize();
+        }
+        if self.resizes && self.one_in(5) {
+            self.admit_worker();
+        }
 
         match self.random_below(100) {
             0..15 => self.step_leader(),

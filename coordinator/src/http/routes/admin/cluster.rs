@@ -82,6 +82,7 @@ pub(crate) async fn workers(State(app): State<AppState>) -> ApiResult<Json<Worke
             postgres: server_info.version,
             pgvector: server_info.pgvector,
             bytes: status.map_or(0, |status| status.bytes),
+            location: worker.location.clone(),
         });
     }
 

@@ -122,8 +122,8 @@ impl ReplicatedGroup {
 
         let Some(replication) = group.replication.clone() else {
             let detail = format!(
-                "group {name} has a single worker, so no standby can take over. Groups have standbys only \
-                 in a cluster created with cluster.replicas = 3"
+                "group {name} has a single worker, so no standby can take over. To add standbys, run: \
+                 atoll group set-replicas {name} 3"
             );
             return Err(Problem::new(ProblemCode::ValidationFailed, detail).into());
         };

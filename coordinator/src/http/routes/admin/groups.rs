@@ -154,7 +154,7 @@ async fn set_state(
     }
 }
 
-fn find_group_id(app: &AppState, name: &str) -> Result<GroupId, ApiError> {
+pub(super) fn find_group_id(app: &AppState, name: &str) -> Result<GroupId, ApiError> {
     let routing = app.node.routing_table();
     let found = routing.catalog.groups.iter().find(|(_, group)| group.name.as_str() == name);
     found.map(|(id, _)| *id).ok_or_else(|| group_not_found(name))
@@ -197,12 +197,19 @@ pub(crate) fn group_info(app: &AppState, routing: &RoutingTable, id: GroupId, gr
     };
     let shard_sizes = owned_shards().map(|route| app.status_cache.shard_size(&routing.catalog, route.shard));
 
+    let replication = group.replication.as_ref();
+    let leaving = replication.iter().flat_map(|state| &state.latest_size().leaving).map(worker_name).collect();
+
     GroupInfo {
         group: group.name.to_string(),
         state: group.state,
         generation: group.generation,
         primary: worker_name(&group.primary),
-        phase: group.replication.as_ref().map(|replication| replication.phase.name().to_owned()),
+        phase: replication.map(|state| state.phase.name().to_owned()),
+        replicas: group.replicas(),
+        write_quorum: replication.map_or(1, |state| state.write_quorum),
+        resizing: replication.is_some_and(|state| state.is_resizing()),
+        leaving,
         in_sync: group.in_sync.iter().map(worker_name).collect(),
         members: group.members.iter().map(member).collect(),
         shards: owned_shards().count() as u32,

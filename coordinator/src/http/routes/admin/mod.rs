@@ -12,5 +12,6 @@ pub(super) mod propose;
 pub(crate) mod rebalance;
 pub(crate) mod rebalance_policy;
 pub(crate) mod rebalance_run;
+pub(crate) mod replicas;
 pub(crate) mod reshard;
 pub(crate) mod sql;

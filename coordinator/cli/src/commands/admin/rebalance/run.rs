@@ -449,7 +449,8 @@ mod tests {
 
     #[tokio::test]
     async fn drain_stops_if_group_is_reactivated() {
-        let group = json!({"group": "g1", "state": "active", "generation": 1, "primary": "w1", "in_sync": [],
+        let group = json!({"group": "g1", "state": "active", "generation": 1, "replicas": 1, "write_quorum": 1,
+            "primary": "w1", "in_sync": [],
             "members": [], "shards": 1, "bytes": 0});
         let error = drain_g1(&[status("done", json!(null)), json!({"moves": []}), json!({"groups": [group]})]).await;
         assert!(error.contains("reactivated during the drain"), "{error}");
