@@ -14,6 +14,7 @@ pub use embedder::EmbedderSettings;
 pub use traces::TracingSettings;
 
 use atoll_common::{PeerTlsFiles, PostgresTlsMode, ServerTlsFiles, TlsError};
+use atoll_core::diagnostics::DeploymentSettings;
 use atoll_proto::api::api_key::RateLimit;
 use atoll_proto::internal::replication::FailoverTiming;
 use atoll_proto::types::limits;
@@ -154,7 +155,7 @@ pub struct ClusterSettings {
     #[serde(default = "default_initial_groups")]
     pub initial_groups: u32,
     /// Number of workers per group in a new cluster: 1 to 5. A group of 3 survives the loss of one
-    /// worker (see `docs/explanation/failover.md`).
+    /// worker. `atoll group set-replicas` changes the number later.
     #[serde(default = "default_replicas")]
     pub replicas: u32,
     /// Restore the new cluster from the agents' archive, to a time with an offset, a restore point's
@@ -362,6 +363,14 @@ impl Config {
     /// and `server.insecure` does not declare the network trusted.
     pub fn requires_api_keys(&self) -> bool {
         !self.server.listen.ip().is_loopback() && !self.server.insecure
+    }
+
+    pub(crate) fn deployment_settings(&self) -> DeploymentSettings {
+        DeploymentSettings {
+            is_insecure: !self.server.listen.ip().is_loopback() && self.server.insecure,
+            replicas: Some(self.cluster.replicas).filter(|replicas| *replicas != default_replicas()),
+            shards: Some(self.cluster.shards).filter(|shards| *shards != default_shards()),
+        }
     }
 
     /// Returns the host of [`Self::internal_url`].

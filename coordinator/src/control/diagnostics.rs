@@ -6,13 +6,14 @@
 use super::rebalance::shard_size_limit;
 use crate::agents::{AgentClient, AgentStatusCache, largest_tenant};
 use crate::cache::shared::SharedCache;
-use crate::config::Credentials;
+use crate::config::{Config, Credentials};
 use crate::recall::RecallMonitor;
 use atoll_core::catalog::{Catalog, Group, Worker};
 use atoll_core::diagnostics::reachability::find_partitions;
 use atoll_core::diagnostics::{
-    ArchiveHealth, ClusterHealth, CoordinatorPartition, GroupHealth, HotNamespace, MemberHealth, MoveHealth,
-    MoveObservation, RequestCounter, ShardSpace, StaleCopy, StallTracker, WorkerHealth, WorkerIndexes, diagnose,
+    ArchiveHealth, ClusterHealth, CoordinatorPartition, DeploymentSettings, GroupHealth, HotNamespace, MemberHealth,
+    MoveHealth, MoveObservation, RequestCounter, ShardSpace, StaleCopy, StallTracker, WorkerHealth, WorkerIndexes,
+    deployment_findings, diagnose, ignored_setting_findings,
 };
 use atoll_core::moves::MoveSide;
 use atoll_core::rebalance::suggest_for_size;
@@ -56,6 +57,7 @@ pub struct Diagnostics {
     shared_cache: Option<SharedCache>,
     /// The directory of the catalog's files.
     data_dir: PathBuf,
+    settings: DeploymentSettings,
     tracked: Arc<Mutex<TrackedProblems>>,
     /// The requests of the current [`REQUEST_WINDOW`].
     requests: Arc<Mutex<RequestCounter>>,
@@ -82,8 +84,14 @@ impl Diagnostics {
         recall: Arc<RecallMonitor>,
         credentials: Credentials,
         shared_cache: Option<SharedCache>,
-        data_dir: PathBuf,
+        config: &Config,
     ) -> Self {
+        let data_dir = config.cluster.data_dir.clone();
+        let settings = config.deployment_settings();
+        for finding in ignored_setting_findings(&node.routing_table().catalog, &settings) {
+            tracing::warn!("{}: {}", finding.detail, finding.action);
+        }
+
         let tracked = Arc::default();
         let requests = Arc::default();
 
@@ -91,7 +99,18 @@ impl Diagnostics {
             track_problems(node.watch_routing(), status_cache.clone(), Arc::clone(&tracked), Arc::clone(&requests));
         let _tracking_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(tracking)));
 
-        Self { node, status_cache, recall, credentials, shared_cache, data_dir, tracked, requests, _tracking_task }
+        Self {
+            node,
+            status_cache,
+            recall,
+            credentials,
+            shared_cache,
+            data_dir,
+            settings,
+            tracked,
+            requests,
+            _tracking_task,
+        }
     }
 
     /// Counts an authorized request for one namespace toward the search for a hot namespace.
@@ -236,6 +255,7 @@ impl Diagnostics {
             shard_space: self.shard_space(catalog),
             oversized_shards: self.oversized_shards(catalog),
             hot_namespace,
+            deployment: deployment_findings(catalog, &self.settings),
         }
     }
 
@@ -370,7 +390,7 @@ impl Diagnostics {
             has_primary: self.status_cache.has_primary(state),
             is_unverified: !self.node.comparison().watch().borrow().is_group_verified(catalog, state),
             write_quorum: state.write_quorum,
-            replicas: catalog.cluster.as_ref().map_or(0, |cluster| cluster.replicas),
+            replicas: group.replicas(),
             owns_shards: catalog.placements.values().any(|placement| placement.group == id),
             members: group.members.iter().map(member_health).collect(),
         })

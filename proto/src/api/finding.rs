@@ -70,6 +70,14 @@ pub enum FindingCode {
     WritesBlocked,
     /// Losing one more worker would block a group's writes.
     GroupDegraded,
+    /// A group acknowledges writes that only one worker has.
+    SingleCopy,
+    /// The loss of one host or zone would stop a group that has standbys.
+    SharedFailureDomain,
+    /// The API accepts requests from the network without an API key.
+    OpenAccess,
+    /// A setting that applies only to a new cluster differs from the existing cluster.
+    SettingIgnored,
     /// A standby is not in sync, so it cannot be promoted.
     StandbyNotInSync,
     /// A worker's data directory was restored from an older snapshot or backup.

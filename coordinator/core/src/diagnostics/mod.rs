@@ -8,6 +8,7 @@
 mod archives;
 mod blocked;
 mod catalog_copies;
+mod deployment;
 mod groups;
 pub mod index_status;
 mod indexes;
@@ -24,6 +25,7 @@ mod stalls;
 mod worker_health;
 
 pub use archives::ArchiveHealth;
+pub use deployment::{DeploymentSettings, deployment_findings, ignored_setting_findings};
 pub use groups::{GroupHealth, MemberHealth};
 pub use moves::{MoveHealth, move_capability_finding};
 pub use namespaces::{HotNamespace, RequestCounter};
@@ -115,6 +117,8 @@ pub struct ClusterHealth {
     /// The shared cache's address and connection error. `None` if the cache works or is not
     /// configured.
     pub shared_cache_failure: Option<String>,
+    /// The result of [`deployment_findings`].
+    pub deployment: Vec<Finding>,
 }
 
 /// A search profile whose estimated recall on a collection is below its target.
@@ -185,6 +189,7 @@ pub fn diagnose(cluster: &ClusterHealth) -> Vec<Finding> {
     findings.extend(resources::api_keys_finding(cluster.unexpired_api_keys));
     findings.extend(cluster.coordinator_disk.and_then(resources::coordinator_disk_finding));
     findings.extend(cluster.shared_cache_failure.as_deref().map(unused_cache_finding));
+    findings.extend(cluster.deployment.iter().cloned());
 
     findings.sort_by_key(|finding| finding.severity);
     findings
