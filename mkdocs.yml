@@ -63,6 +63,7 @@ nav:
       - Deploy:
           - how-to/capacity.md
           - how-to/install.md
+          - how-to/hosts.md
           - how-to/external-postgresql.md
           - how-to/pgbouncer.md
           - how-to/patroni.md

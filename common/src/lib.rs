@@ -26,6 +26,7 @@ pub mod failpoint;
 pub mod failure_streak;
 pub mod fs;
 pub mod http;
+pub mod join_permit;
 pub mod logging;
 mod reloadable;
 mod secret;

@@ -1,7 +1,7 @@
 //! Defines the top-level command line and dispatches to the subcommands.
 
 use crate::commands::connection::ConnectionArgs;
-use crate::commands::{admin, data, plan, server, sql};
+use crate::commands::{admin, data, host, plan, server, sql};
 use crate::dev;
 use crate::output::CliOutput;
 use crate::output::error::CommandError;
@@ -24,6 +24,7 @@ const HELP_GROUPS: &[HelpGroup] = &[
     HelpGroup { heading: "Organize entries", commands: &["collection", "alias", "namespace"] },
     HelpGroup { heading: "Import, export and back up", commands: &["import", "export", "backup", "restore"] },
     HelpGroup { heading: "Monitor", commands: &["status", "doctor", "recall"] },
+    HelpGroup { heading: "Set up hosts", commands: &["init", "token", "join"] },
     HelpGroup { heading: "Run a cluster", commands: &["serve", "config", "coordinator", "worker", "group", "key"] },
     HelpGroup { heading: "Move shards", commands: &["shard", "move", "rebalance"] },
     HelpGroup { heading: "Integrate with other tools", commands: &["openapi", "completions"] },
@@ -76,6 +77,16 @@ pub(crate) enum Command {
     Serve(server::ServeArgs),
     /// Run a complete local cluster for evaluation and development.
     Dev(dev::DevArgs),
+    /// Create a cluster on this host, with TLS and an admin key.
+    #[command(after_help = host::INIT_HELP)]
+    Init(host::InitArgs),
+    /// Print a token with which further hosts can join this host's cluster.
+    ///
+    /// Until it expires, the token gives full access to the cluster. Keep it secret.
+    Token(host::TokenArgs),
+    /// Add this host to a cluster, or replace a lost host with it.
+    #[command(after_help = host::JOIN_HELP)]
+    Join(host::JoinArgs),
     /// Load 5,000 sample WordNet entries, unless already loaded, and run an example search.
     ///
     /// The entries are built into the binary. They are written to the collection `memory_entries`
@@ -165,6 +176,9 @@ impl Command {
             Self::Config(args) => Box::pin(async move { server::print_config(&args, output) }),
             Self::Plan(args) => Box::pin(async move { plan::run(&args, output) }),
             Self::Dev(args) => Box::pin(async move { dev::run(args, connection.api_key()?, output).await }),
+            Self::Init(args) => Box::pin(args.run(output)),
+            Self::Token(args) => Box::pin(async move { args.run(output) }),
+            Self::Join(args) => Box::pin(args.run(output)),
             Self::Sample => with_client(connection, async move |client| dev::run_sample(client, output).await),
             Self::Status => with_client(connection, async move |client| admin::status::run(client, output).await),
             Self::Collection(command) => with_client(connection, async move |client| command.run(client, output).await),

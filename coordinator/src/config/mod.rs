@@ -170,6 +170,11 @@ pub struct ClusterSettings {
     /// File that contains the secret shared by coordinators and agents. If it has several lines,
     /// the first is sent and all are accepted, which allows rotation.
     pub secret_file: PathBuf,
+    /// File with the private key of the cluster's CA, as `atoll init` creates it. If set, the coordinator
+    /// gives this key and the cluster's other secrets to each host that has a token from `atoll token`.
+    /// Requires `[server.tls]`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_key_file: Option<PathBuf>,
 }
 
 /// The `[postgres]` section.

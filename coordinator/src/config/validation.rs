@@ -98,6 +98,10 @@ impl Config {
             return invalid("cluster.restore_to", &error.to_string());
         }
 
+        if cluster.ca_key_file.is_some() && self.server.tls.is_none() {
+            return invalid("cluster.ca_key_file", "requires [server.tls], because joining hosts receive the key");
+        }
+
         if !(1..=limits::MAX_SHARDS).contains(&cluster.shards) {
             return invalid("cluster.shards", "must be 1 to 9999");
         }

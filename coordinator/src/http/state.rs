@@ -2,6 +2,7 @@
 
 use super::limits::Admission;
 use super::origin::OriginPolicy;
+use super::routes::hosts::SecretSources;
 use crate::agents::AgentStatusCache;
 use crate::config::RequestLimits;
 use crate::control::diagnostics::Diagnostics;
@@ -49,6 +50,8 @@ pub struct AppComponents {
     /// Whether the API listens beyond loopback without `server.insecure`. If so, all `/v1/`
     /// requests are rejected until the first key exists.
     pub requires_api_keys: bool,
+    /// `None` if this coordinator does not serve `atoll join`.
+    pub host_secrets: Option<SecretSources>,
     /// The setting `server.audit_all_requests`.
     pub audit_all_requests: bool,
     /// Rejects requests from foreign web pages while the cluster has no API keys.

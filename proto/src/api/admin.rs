@@ -88,6 +88,9 @@ pub struct WorkerInfo {
     pub bytes: u64,
     #[serde(default)]
     pub location: WorkerLocation,
+    /// Whether the worker archives WAL whenever it is the primary.
+    #[serde(default)]
+    pub archives: bool,
 }
 
 /// A worker's failure domains. Workers that share one can fail together.

@@ -4,6 +4,7 @@
 //! - [`archive`]: WAL archiving, base backups and restore points.
 //! - [`catalog_copy`]: the workers' copies of the catalog, which [`catalog_history`] compares.
 //! - [`restore`]: restoring a cluster from its archive.
+//! - [`host`]: handing the cluster's credentials to a new host.
 //! - [`join`]: adding a coordinator to the Raft cluster.
 //! - [`moves`]: the commands of a shard move.
 //! - [`index`]: requests to an agent's search indexes.
@@ -16,6 +17,7 @@ pub mod agent;
 pub mod archive;
 pub mod catalog_copy;
 pub mod catalog_history;
+pub mod host;
 pub mod index;
 pub mod join;
 pub mod moves;

@@ -4,6 +4,7 @@ pub(crate) mod admin;
 pub(crate) mod confirm;
 pub(crate) mod connection;
 pub(crate) mod data;
+pub(crate) mod host;
 mod internal_listener;
 pub(crate) mod plan;
 pub(crate) mod poll;

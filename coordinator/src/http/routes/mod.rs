@@ -2,6 +2,7 @@
 
 pub mod admin;
 pub mod data;
+pub mod hosts;
 pub mod internal;
 pub(crate) mod service;
 pub(crate) mod starting;

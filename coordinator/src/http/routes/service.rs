@@ -8,11 +8,12 @@ use atoll_core::catalog::{Catalog, Group};
 use atoll_core::diagnostics::{GroupHealth, diagnose};
 use atoll_proto::GroupId;
 use atoll_proto::api::admin::{GroupState, ReadinessResponse, VersionInfo};
+use atoll_proto::internal::host::ADMIT_HOST_PATH;
 use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use std::collections::BTreeMap;
 
 /// Check that the process is running.
@@ -45,7 +46,11 @@ pub(crate) async fn version() -> Json<VersionInfo> {
 
 /// Returns the routes that are not part of the OpenAPI document.
 pub(crate) fn undocumented_routes(app: AppState) -> Router {
-    Router::new().route("/metrics", get(metrics)).route("/openapi.json", get(openapi_json)).with_state(app)
+    Router::new()
+        .route("/metrics", get(metrics))
+        .route("/openapi.json", get(openapi_json))
+        .route(ADMIT_HOST_PATH, post(super::hosts::admit_host))
+        .with_state(app)
 }
 
 async fn metrics(State(app): State<AppState>) -> Response {

@@ -235,7 +235,7 @@ impl Fixture {
     }
 
     async fn synchronous_standby_names(&self) -> String {
-        sql::rows(&self.workers[0].owner_dsn(), "show synchronous_standby_names").await.concat().concat()
+        sql::rows(&self.workers[0].owner_dsn(), "show synchronous_standby_names").await.concat()
     }
 
     /// Kills a coordinator, or a worker's agent and PostgreSQL. Returns its name.

@@ -83,6 +83,7 @@ pub(crate) async fn workers(State(app): State<AppState>) -> ApiResult<Json<Worke
             pgvector: server_info.pgvector,
             bytes: status.map_or(0, |status| status.bytes),
             location: worker.location.clone(),
+            archives: worker.archives,
         });
     }
 

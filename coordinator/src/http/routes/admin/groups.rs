@@ -164,7 +164,7 @@ pub(super) fn group_not_found(name: &str) -> ApiError {
     CommandRejection::NoSuchGroup { group: name.to_owned() }.into()
 }
 
-fn group_list(app: &AppState) -> GroupList {
+pub(crate) fn group_list(app: &AppState) -> GroupList {
     let routing = app.node.routing_table();
     let groups = routing.catalog.groups.iter().map(|(id, group)| group_info(app, &routing, *id, group));
     let mut groups: Vec<GroupInfo> = groups.collect();
