@@ -96,6 +96,12 @@ pub enum FindingCode {
     ConfigFileInvalid,
     /// Autovacuum is disabled on a worker's server.
     AutovacuumOff,
+    /// A table has needed a vacuum for an hour.
+    AutovacuumStalled,
+    /// A server's oldest unfrozen transaction or multixact ID has an age of over 500 million.
+    WraparoundRisk,
+    /// A server's memory settings exceed its share of the machine's memory.
+    MemoryOvercommitted,
     /// A standby does not replay WAL.
     ReplayStopped,
     /// A worker's PostgreSQL exited and is not running again.

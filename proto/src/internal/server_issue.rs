@@ -58,6 +58,12 @@ pub enum IssueKind {
     },
     /// `autovacuum` or `track_counts` is off.
     AutovacuumOff,
+    /// A table has been over its autovacuum threshold for an hour.
+    AutovacuumStalled,
+    /// The oldest unfrozen transaction or multixact ID has this age.
+    WraparoundRisk { age_millions: u32 },
+    /// The server's memory settings exceed its share of the machine.
+    MemoryOvercommitted { needed_mib: u64, available_mib: u64 },
     /// `pg_wal_replay_pause()` paused WAL replay on a standby.
     ReplayPaused,
     /// A standby has WAL to replay and makes no progress.

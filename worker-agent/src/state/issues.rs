@@ -27,6 +27,10 @@ pub enum IssueSource {
     Startup,
     /// The periodic check of a primary's checksum failures.
     Checksums,
+    /// The periodic check of a primary's vacuum metrics.
+    Vacuum,
+    /// The periodic check of a primary's memory settings.
+    Memory,
     /// The periodic check for objects that Atoll did not create.
     ForeignObjects,
     /// The reconciliation of SQL logins.

@@ -79,6 +79,34 @@ fn describe(kind: &IssueKind, corrected: bool) -> IssueDescription {
             detail: "autovacuum is off, so tables bloat and their statistics become stale".to_owned(),
             action: "set `autovacuum` and `track_counts` to `on`, and reload the server".to_owned(),
         },
+        IssueKind::AutovacuumStalled => IssueDescription {
+            severity: Severity::Warning,
+            code: FindingCode::AutovacuumStalled,
+            detail: "a table has needed a vacuum for over an hour, so it bloats".to_owned(),
+            action: "check `pg_stat_progress_vacuum` for a slow vacuum, and PostgreSQL's log for cancelled ones (see \
+                     docs/how-to/runbooks/postgresql.md#atolldeadrowshigh)"
+                .to_owned(),
+        },
+        IssueKind::WraparoundRisk { age_millions } => IssueDescription {
+            severity: Severity::Error,
+            code: FindingCode::WraparoundRisk,
+            detail: format!(
+                "the oldest unfrozen transaction or multixact ID has an age of {age_millions} million, and PostgreSQL \
+                 rejects writes at about 2,100 million"
+            ),
+            action: "end the transaction or drop the replication slot that holds back vacuum (see \
+                     docs/how-to/runbooks/postgresql.md#atollwraparoundrisk)"
+                .to_owned(),
+        },
+        IssueKind::MemoryOvercommitted { needed_mib, available_mib } => IssueDescription {
+            severity: Severity::Warning,
+            code: FindingCode::MemoryOvercommitted,
+            detail: format!(
+                "PostgreSQL's settings allow it {needed_mib} MiB, but its share of the machine is {available_mib} MiB, \
+                 so the kernel may kill it under load"
+            ),
+            action: "lower `shared_buffers`, `maintenance_work_mem` or `work_mem`, or add memory".to_owned(),
+        },
         IssueKind::ReplayPaused => IssueDescription {
             severity: Severity::Warning,
             code: FindingCode::ReplayStopped,

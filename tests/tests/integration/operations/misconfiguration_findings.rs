@@ -3,7 +3,9 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::api::findings;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
+use cluster_tests::cluster::sql;
 use cluster_tests::cluster::standbys::{PRIMARY_LOSS_LOGS, wait_until_healthy_with};
 use cluster_tests::faults::injectors::{coordinator_name, coordinator_pid, kill_workers};
 use cluster_tests::support::poll;
@@ -84,4 +86,19 @@ async fn dead_server_is_not_reported_as_wrong_password() {
     })
     .await;
     cluster.finish(&WORKER_LOSS_LOGS).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn memory_settings_beyond_the_machine_are_reported_until_they_are_reset() {
+    let cluster = Cluster::start(ClusterOptions::new("memory_settings").short_intervals().workers(1)).await;
+    let dsn = cluster.layout().workers[0].owner_dsn();
+
+    sql::rows(&dsn, "alter system set work_mem = '1TB'").await;
+    sql::rows(&dsn, "select pg_reload_conf()").await;
+    findings::wait_for(&cluster.client(), "memory-overcommitted", &["worker w1"]).await;
+
+    sql::rows(&dsn, "alter system reset work_mem").await;
+    sql::rows(&dsn, "select pg_reload_conf()").await;
+    findings::wait_for_none(&cluster.client()).await;
+    cluster.finish(&[]).await;
 }

@@ -7,13 +7,15 @@
 //! slow.
 
 mod aggregation;
+mod risks;
 mod statements;
 
-use crate::config::machine::disk_space;
+use crate::config::machine::{MachineResources, disk_space};
 use crate::postgres::Row;
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::server::idle_connection::IdleConnection;
+use crate::state::issues::IssueSource;
 use crate::state::worker::WorkerContext;
 use crate::stats::is_full_scan_due;
 use crate::stats::query_load::QueryLoadMeter;
@@ -22,6 +24,7 @@ use aggregation::{ObjectAggregator, ObjectSample};
 use atoll_common::{FailureStreak, log_failure};
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::DiskSpace;
+use risks::VacuumRisks;
 use statements::{FULL_SCANS, MetricsQuery, for_version};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -62,10 +65,16 @@ pub fn scrape_time_samples(worker: &WorkerContext) -> Vec<PgSample> {
 }
 
 async fn collect_periodically(worker: &WorkerContext) {
-    let mut collector = MetricsCollector::default();
+    // An external server's machine is unknown.
+    let machine = worker.config.data_dir().map(|_| MachineResources::detect()).unwrap_or_default();
+    let machine_share = machine.shared_by(worker.config.postgres.servers_on_machine);
+    let mut collector = MetricsCollector { machine_share, ..MetricsCollector::default() };
+    let mut vacuum_risks = VacuumRisks::default();
+
     loop {
         let started_at = Instant::now();
         let samples = collector.collect(worker).await;
+        worker.status.issues.set(IssueSource::Vacuum, vacuum_risks.observe(&samples, started_at));
         worker.metrics.set_postgres_samples(samples);
 
         let delay = collection_delay(worker.config.stats_interval(), started_at.elapsed());
@@ -83,6 +92,8 @@ fn collection_delay(interval: Duration, elapsed: Duration) -> Duration {
 struct MetricsCollector {
     idle_connection: IdleConnection,
     aggregator: ObjectAggregator,
+    /// The server's share of the machine.
+    machine_share: MachineResources,
     query_load: QueryLoadMeter,
     /// `None` if the last collection failed.
     full_scan: Option<FullScan>,
@@ -101,6 +112,10 @@ struct FullScan {
 
 impl MetricsCollector {
     async fn collect(&mut self, worker: &WorkerContext) -> Vec<PgSample> {
+        if worker.is_passive() {
+            worker.status.issues.set(IssueSource::Memory, Vec::new());
+        }
+
         let mut samples = Vec::new();
         if let Some(version) = worker.server.version_num()
             && let Err(error) = self.run_queries(worker, version, &mut samples).await
@@ -133,6 +148,9 @@ impl MetricsCollector {
 
             self.query_load.sample(&session, &worker.status).await?;
             self.full_scan = Some(scan);
+
+            let memory_issue = risks::check_memory(&session, self.machine_share).await?;
+            worker.status.issues.set(IssueSource::Memory, memory_issue.into_iter().collect());
         }
 
         self.idle_connection.store(session);

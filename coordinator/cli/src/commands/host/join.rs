@@ -115,9 +115,7 @@ async fn request_admission(token: &JoinToken) -> Result<HostAdmission, CommandEr
         Err(error) => error,
     };
     Err(match error.api_error() {
-        Some(rejection) if error.is(ProblemCode::Unauthenticated) => {
-            failed(rejection.detail.clone(), new_token)
-        }
+        Some(rejection) if error.is(ProblemCode::Unauthenticated) => failed(rejection.detail.clone(), new_token),
         Some(rejection) => failed(rejection.detail.clone(), "Run `atoll doctor` on a host of the cluster"),
         None => failed(
             format!("failed to reach the token's cluster at {url}: {}", error_chain(&error)),
