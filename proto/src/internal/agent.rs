@@ -163,6 +163,9 @@ pub struct RegistrationResponse {
     /// standby runs its own empty server at first, which must not create the stanza.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stanza: Option<Stanza>,
+    /// The internal URLs of all coordinators. The agent falls back to those that it is not configured with.
+    #[serde(default)]
+    pub coordinators: Vec<String>,
 }
 
 /// The shards and collections that should exist on a group's servers.

@@ -58,7 +58,8 @@ pub struct AgentConfig {
     /// `https://` if `[tls]` is set. Required if `listen` is a wildcard address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// Internal URLs of the coordinators. The agent tries them in order.
+    /// Internal URLs of the coordinators. The agent tries them in order, and then the others that the
+    /// cluster had at its last registration.
     pub coordinators: Vec<String>,
     /// File with the secret that coordinators and agents share. If it has several lines, the agent
     /// sends the first and accepts any of them.

@@ -30,7 +30,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const NEXT_COORDINATOR_DELAY: Duration = Duration::from_millis(100);
 
 /// Registers the worker periodically until `stop` is cancelled. After a failure, the next attempt
-/// goes to the next configured coordinator.
+/// goes to the next coordinator.
 pub async fn run_registration_loop(
     worker: Arc<WorkerContext>,
     applier: Arc<SchemaApplier>,
@@ -76,7 +76,7 @@ struct WorkerRegistrar {
     /// The worker's failover logic. `None` for an external server.
     member: Option<Arc<GroupMember>>,
     http_client: InternalClient,
-    /// The index in `config.coordinators` for the next attempt.
+    /// The index in the worker's coordinator URLs for the next attempt.
     coordinator_index: usize,
     consecutive_failures: usize,
     /// Whether this process has registered successfully at least once.
@@ -104,8 +104,8 @@ impl WorkerRegistrar {
             return RETRY_DELAY;
         };
 
-        let urls = &self.worker.config.coordinators;
-        let url = urls[self.coordinator_index % urls.len()].trim_end_matches('/').to_owned();
+        let urls = self.worker.coordinator_urls();
+        let url = urls[self.coordinator_index % urls.len()].clone();
         let result = client::register(&self.http_client, &url, &request).await;
 
         match result.and_then(|response| self.check_cluster_id(response)) {
@@ -199,7 +199,7 @@ impl WorkerRegistrar {
 
     /// Persists the cluster membership and the catalog, and starts applying the desired state.
     async fn handle_response(&mut self, url: &str, response: RegistrationResponse) {
-        let RegistrationResponse { cluster_id, worker, group, desired, stanza } = response;
+        let RegistrationResponse { cluster_id, worker, group, desired, stanza, coordinators } = response;
 
         // Only a primary receives a stanza.
         let is_primary = stanza.is_some();
@@ -225,6 +225,10 @@ impl WorkerRegistrar {
             // The next registration shows the coordinator that its catalog is outdated.
             tracing::debug!(coordinator = url, %error, "ignoring the response to a registration");
             return;
+        }
+
+        if let Err(error) = self.worker.save_coordinators(coordinators) {
+            tracing::debug!(error = error_chain(&error), "failed to persist the coordinators' URLs");
         }
 
         if !self.has_registered || !self.last_logged_error.is_empty() {
@@ -284,7 +288,7 @@ impl WorkerRegistrar {
 
     /// Returns the delay before the attempt that follows a failed one.
     fn retry_delay(&self, error: &RegistrationError) -> Duration {
-        let all_attempted = self.consecutive_failures.is_multiple_of(self.worker.config.coordinators.len());
+        let all_attempted = self.consecutive_failures.is_multiple_of(self.worker.coordinator_urls().len());
         if !all_attempted {
             return NEXT_COORDINATOR_DELAY;
         }

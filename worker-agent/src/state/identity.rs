@@ -35,6 +35,9 @@ pub struct WorkerIdentity {
     /// an applied version must be a different database.
     #[serde(default)]
     pub provisioned: bool,
+    /// The internal URLs of the cluster's coordinators, as of the last registration.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub coordinators: Vec<String>,
 }
 
 /// The IDs that the cluster assigned to a worker at registration.
@@ -100,6 +103,7 @@ impl WorkerIdentity {
                     server_info: None,
                     system_identifier: None,
                     provisioned: false,
+                    coordinators: Vec::new(),
                 };
                 identity.save(path)?;
                 Ok(identity)
@@ -144,6 +148,7 @@ mod tests {
             server_info: None,
             system_identifier: None,
             provisioned: false,
+            coordinators: Vec::new(),
         };
         assert_eq!(WorkerIdentity::load_or_create(&path).unwrap(), identity);
     }

@@ -203,6 +203,26 @@ impl WorkerContext {
         self.update_identity(|identity| identity.server_info = Some(info))
     }
 
+    /// Persists the coordinators that registration returned.
+    pub fn save_coordinators(&self, urls: Vec<String>) -> Result<(), IdentityError> {
+        self.update_identity(|identity| identity.coordinators = urls)
+    }
+
+    /// Returns the configured coordinators, followed by the others that registration has returned.
+    pub fn coordinator_urls(&self) -> Vec<String> {
+        let mut urls: Vec<String> =
+            self.config.coordinators.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
+
+        // URLs from before a switch to TLS, or from TLS, are unusable.
+        let scheme = if self.config.tls.is_some() { "https://" } else { "http://" };
+        for url in &self.lock_identity().coordinators {
+            if url.starts_with(scheme) && !urls.contains(url) {
+                urls.push(url.clone());
+            }
+        }
+        urls
+    }
+
     /// Returns the worker's cluster membership, or `None` before it has registered.
     pub fn membership(&self) -> Option<ClusterMembership> {
         self.lock_identity().membership.clone()

@@ -251,7 +251,8 @@ async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult
     let cluster_id = desired.cluster_id.clone();
     let stanza =
         as_primary.map(|found| Stanza { cluster_id: cluster_id.clone(), group, group_name: found.name.clone() });
-    let response = RegistrationResponse { cluster_id, worker: worker_id, group, desired, stanza };
+    let coordinators = routing.catalog.coordinators.values().map(|coordinator| coordinator.internal.clone()).collect();
+    let response = RegistrationResponse { cluster_id, worker: worker_id, group, desired, stanza, coordinators };
     Ok(json_response(to_json(&response)))
 }
 

@@ -6,5 +6,6 @@ mod coordinator_membership;
 mod interrupted_collection_creation;
 mod last_copy;
 mod leader_loss;
+mod learned_coordinators;
 mod lost_coordinators;
 mod stale_catalog_restore;

@@ -145,6 +145,7 @@ mod tests {
             server_info: None,
             system_identifier: server.map(str::to_owned),
             provisioned: false,
+            coordinators: Vec::new(),
         }
     }
 

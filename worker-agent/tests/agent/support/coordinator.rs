@@ -78,5 +78,5 @@ async fn register(
 
     let stanza = Stanza { cluster_id: cluster_id.clone(), group: GROUP, group_name: "g1".parse().unwrap() };
     let stanza = state.is_primary.then_some(stanza);
-    Json(RegistrationResponse { cluster_id, worker, group: GROUP, desired, stanza })
+    Json(RegistrationResponse { cluster_id, worker, group: GROUP, desired, stanza, coordinators: Vec::new() })
 }
