@@ -51,7 +51,8 @@ pub(super) async fn check_memory(session: &PgSession, share: MachineResources) -
 
     // Coordinators run about 2 statements per core at once.
     let statements = 2 * i64::from(share.cores);
-    let row = session.query_one("read its memory settings", include_str!("memory.sql"), &[&statements]).await?;
+    let sql = include_str!("../memory_settings.sql");
+    let row = session.query_one("read its memory settings", sql, &[&statements]).await?;
 
     let needed_mib = u64::try_from(row.get::<_, i64>(0)).unwrap_or(0) >> 20;
     let available_mib = available_bytes >> 20;
