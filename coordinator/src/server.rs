@@ -19,6 +19,7 @@ use crate::http::{self, Admission, AppComponents, AppState, HttpListener, Origin
 use crate::read::{CursorSigner, EntryReader};
 use crate::recall::{RecallMonitor, RecallMonitorDeps};
 use crate::routing::failover_retry::{FailoverWaiter, max_waiting_requests};
+use crate::routing::replicas::ReplicaRouter;
 use crate::search::{PlannerStatistics, Searcher, SearcherDeps};
 use crate::telemetry::Metrics;
 use crate::traces::TraceExporter;
@@ -474,6 +475,8 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
     // Requests that wait for a group's new primary must not use up the whole concurrency limit.
     let (max_waiting_reads, max_waiting_writes) = max_waiting_requests(config.limits.concurrency);
     let read_waiter = FailoverWaiter::new(routing_watch.clone(), workers.clone(), SharedQuota::new(max_waiting_reads));
+    let replicas =
+        ReplicaRouter::new(routing_watch.clone(), workers.clone(), status_cache.clone(), read_waiter.clone());
 
     let cipher = CacheCipher::new(&credentials.cluster.active(), node.cluster_id());
     let shared = redis.map(|server| SharedCache::start(server, cipher, metrics.clone()));
@@ -487,7 +490,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         statistics: table_stats.clone(),
         metrics: metrics.clone(),
         cache,
-        failover: read_waiter.clone(),
+        replicas,
         import_throttle: Arc::clone(&import_throttle),
         embedders: embedders.clone(),
     });

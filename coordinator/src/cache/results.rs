@@ -134,7 +134,7 @@ impl ResultCache {
     ) -> Option<CacheLookup> {
         // A session read must return the LSNs that it observed, and cached results do not record
         // them.
-        let is_session = search.consistency == Consistency::Session;
+        let is_session = search.read_policy.consistency == Consistency::Session;
         if self.local.is_none() || search.explain || is_session || search.cache == CachePolicy::Bypass {
             return None;
         }
@@ -145,7 +145,7 @@ impl ResultCache {
             SearchScope::Namespaces(namespaces) => CounterSet::for_namespaces(&collection_scope.name, namespaces),
             SearchScope::Prefix(_) | SearchScope::All => CounterSet::for_collection(&collection_scope.name),
         };
-        let max_age = search.max_staleness.map_or(self.ttl, |max_staleness| max_staleness.min(self.ttl));
+        let max_age = search.read_policy.max_staleness.map_or(self.ttl, |max_staleness| max_staleness.min(self.ttl));
 
         let key = cache_key(collection_scope, search, vector);
         Some(CacheLookup { key, counters, max_age, shared_lookup_at: None })
@@ -219,7 +219,7 @@ impl ResultCache {
         collection_scope: &CollectionScope,
         search: &ValidatedSearch,
     ) -> Result<Option<PendingResult>, RequestError> {
-        if search.consistency != Consistency::Primary {
+        if search.read_policy.consistency != Consistency::Primary {
             // A group's known visible LSN applies only to its primary.
             return Ok(None);
         }
@@ -300,9 +300,8 @@ fn cache_key(collection_scope: &CollectionScope, search: &ValidatedSearch, vecto
         // Only complete results are cached, and they do not depend on this policy.
         partial: _,
         // Only results from primaries are cached, and they are at least as fresh as a standby's.
-        consistency: _,
+        read_policy: _,
         // Checked at lookup time.
-        max_staleness: _,
         cache: _,
         explain: _,
         is_background: _,

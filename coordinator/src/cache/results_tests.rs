@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
+use crate::routing::replicas::ReadPolicy;
 use crate::routing::search_request;
 use atoll_core::catalog::{Catalog, CatalogCommand, Collection, testing};
 use atoll_core::consistency::GroupPosition;
@@ -289,7 +290,10 @@ fn ineligible_searches_bypass_the_cache() {
 #[test]
 fn standby_results_are_not_cached() {
     let fixture = Fixture::new(1 << 20);
-    let search_with = |consistency| ValidatedSearch { consistency, ..search(&fixture.scope, &json!({})) };
+    let search_with = |consistency| ValidatedSearch {
+        read_policy: ReadPolicy { consistency, ..ReadPolicy::default() },
+        ..search(&fixture.scope, &json!({}))
+    };
     let lookup =
         |consistency| fixture.cache.prepare_lookup(&fixture.scope, &search_with(consistency), &vector([1.0, 2.0]));
     let begin = |lookup: &CacheLookup, consistency| {

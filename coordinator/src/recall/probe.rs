@@ -3,11 +3,12 @@
 
 use super::RecallMonitor;
 use crate::routing::error::RequestError;
+use crate::routing::replicas::ReadPolicy;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::ValidatedSearch;
 use atoll_core::search::recall::HitDistances;
 use atoll_proto::Vector;
-use atoll_proto::api::search::{Consistency, PartialResultPolicy};
+use atoll_proto::api::search::PartialResultPolicy;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -53,7 +54,7 @@ impl RecallMonitor {
         let exact = ValidatedSearch {
             exact: true,
             include: Default::default(),
-            consistency: Consistency::Primary,
+            read_policy: ReadPolicy::default(),
             // A partial result would omit true neighbours.
             partial: PartialResultPolicy::default(),
             explain: false,

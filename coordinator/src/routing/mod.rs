@@ -1,5 +1,5 @@
-//! Maps a request to shard tables, retries it across moves, resharding and failovers, and defines
-//! its errors.
+//! Maps a request to shard tables and replicas, retries it across moves, resharding and failovers,
+//! and defines its errors.
 
 pub(crate) mod directory;
 pub mod error;
@@ -8,6 +8,7 @@ pub(crate) mod fan_out;
 pub(crate) mod json_input;
 pub(crate) mod layout;
 pub(crate) mod namespace_selection;
+pub mod replicas;
 pub mod scope;
 pub(crate) mod search_request;
 pub(crate) mod vectors;

@@ -76,7 +76,7 @@ pub struct CollectionScope {
 pub struct ShardTarget {
     pub route: ShardRoute,
     pub table: ShardTable,
-    /// The pool of the worker to query: the primary, or a standby for some searches.
+    /// The pool of the worker to query: the primary, or a standby for some reads.
     pub pool: Arc<WorkerPool>,
 }
 

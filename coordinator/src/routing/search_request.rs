@@ -1,6 +1,7 @@
 //! Validates and authorizes a search request against its collection.
 
 use crate::routing::error::RequestError;
+use crate::routing::replicas::ReadPolicy;
 use crate::routing::scope::CollectionScope;
 use crate::routing::{namespace_selection, vectors};
 use atoll_core::filter::{self, Expr};
@@ -11,13 +12,12 @@ use atoll_core::search::params::{SearchParams, resolve_profile};
 use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::api::entry::{EntryId, IncludeField};
 use atoll_proto::api::problem::FieldError;
-use atoll_proto::api::search::{CachePolicy, Consistency, PartialResultPolicy, SearchProfile, SearchRequest};
+use atoll_proto::api::search::{CachePolicy, PartialResultPolicy, SearchProfile, SearchRequest};
 use atoll_proto::api::text::{Fusion, SearchMode};
 use atoll_proto::internal::index::Phrase;
 use atoll_proto::types::limits;
-use atoll_proto::{CollectionSettings, Durability, IndexKind, Metric, Namespace, Vector};
+use atoll_proto::{CollectionSettings, IndexKind, Metric, Namespace, Vector};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// A search request that is valid for its collection and authorized.
 #[derive(Debug, Clone)]
@@ -48,10 +48,7 @@ pub(crate) struct ValidatedSearch {
     pub(crate) group_by: Option<GroupBy>,
     /// The maximum number of hits per group, if `group_by` is set.
     pub(crate) group_size: u32,
-    /// The effective level: `Primary` if no standby can serve the collection.
-    pub(crate) consistency: Consistency,
-    /// Maximum staleness of the results. `None` unless `eventual` consistency was requested.
-    pub(crate) max_staleness: Option<Duration>,
+    pub(crate) read_policy: ReadPolicy,
     pub(crate) partial: PartialResultPolicy,
     pub(crate) cache: CachePolicy,
     pub(crate) explain: bool,
@@ -92,6 +89,9 @@ pub(crate) fn validate(
         }
     };
 
+    let read_policy = ReadPolicy::new(collection_scope, request.consistency, request.max_staleness_ms);
+    let read_policy = read_policy.map_err(|error| errors.push(error)).unwrap_or_default();
+
     if !errors.is_empty() {
         return Err(RequestError::Invalid(errors));
     }
@@ -122,8 +122,7 @@ pub(crate) fn validate(
         include: sorted_unique(&request.include),
         group_by,
         group_size: request.group_size.unwrap_or(1),
-        consistency: effective_consistency(request, collection_scope),
-        max_staleness: max_staleness(request),
+        read_policy: ReadPolicy { allows_partial: request.partial.allow, ..read_policy },
         partial: request.partial,
         cache: if request.mode == SearchMode::Vector { request.cache } else { CachePolicy::Bypass },
         explain: request.explain,
@@ -250,9 +249,6 @@ fn check_search_options(add_error: &mut impl FnMut(&str, String), request: &Sear
     if request.partial.min_coverage.is_some_and(|coverage| !(0.0..=1.0).contains(&coverage)) {
         add_error("/partial/min_coverage", "min_coverage must be 0 to 1".to_owned());
     }
-    if request.max_staleness_ms.is_some() && request.consistency != Consistency::Eventual {
-        add_error("/max_staleness_ms", "max_staleness_ms requires eventual consistency".to_owned());
-    }
 }
 
 /// Checks the selected and the excluded namespaces. After an error, the result is a placeholder.
@@ -271,19 +267,6 @@ fn parse_scope(add_error: &mut impl FnMut(&str, String), request: &SearchRequest
     }
 
     scope
-}
-
-/// Returns the requested consistency, or `Primary` if only primaries have the data: groups of one
-/// worker have no standby, and ephemeral (unlogged) tables are not replicated.
-fn effective_consistency(request: &SearchRequest, collection_scope: &CollectionScope) -> Consistency {
-    let is_replicated = collection_scope.collection.settings.durability != Durability::Ephemeral;
-    let has_standbys = collection_scope.routing.catalog.groups.values().any(|group| group.members.len() > 1);
-    if is_replicated && has_standbys { request.consistency } else { Consistency::Primary }
-}
-
-fn max_staleness(request: &SearchRequest) -> Option<Duration> {
-    let ms = request.max_staleness_ms.unwrap_or(limits::DEFAULT_MAX_STALENESS_MS);
-    (request.consistency == Consistency::Eventual).then(|| Duration::from_millis(ms.into()))
 }
 
 fn sorted_unique<T: Ord + Clone>(items: &[T]) -> Vec<T> {
@@ -325,8 +308,7 @@ impl ValidatedSearch {
             include: Vec::new(),
             group_by: None,
             group_size: 1,
-            consistency: Consistency::Primary,
-            max_staleness: None,
+            read_policy: ReadPolicy::default(),
             partial: PartialResultPolicy::default(),
             cache: CachePolicy::Bypass,
             explain: false,

@@ -1,11 +1,11 @@
 //! Explains a search: each shard's plan and run, the phases, PostgreSQL's plans, and warnings.
 
 use super::execute::{self, ExecutionResult, RowRef, SearchContext, SearchPlan, SearchQuery, ShardBatch, ShardSearch};
-use super::replicas::ReplicaReader;
 use super::{Searcher, hybrid, queries};
 use crate::routing::error::RequestError;
 use crate::routing::fan_out::limit_per_worker;
 use crate::routing::layout::read_in_one_layout;
+use crate::routing::replicas::ReplicaReader;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request;
 use crate::routing::worker_span;
@@ -53,7 +53,7 @@ impl Searcher {
         search.explain = request.analyze;
         let search = &search;
 
-        let reader = &ReplicaReader::new(self, search, scope.routing.version, session.clone());
+        let reader = &ReplicaReader::new(&self.replicas, search.read_policy, scope.routing.version, session.clone());
         let vector = self.query_vector(&scope, search, reader, deadline).await?;
         let (query, second_query) = queries(search, vector.as_ref());
 

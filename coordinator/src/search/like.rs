@@ -1,7 +1,7 @@
 //! Looks up the query vector for a `like` search, which finds the neighbours of a stored entry.
 
-use super::replicas::{ReplicaPreference, ReplicaReader};
 use crate::routing::error::RequestError;
+use crate::routing::replicas::{ReplicaPreference, ReplicaReader};
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use crate::routing::worker_span;
 use atoll_postgres::pool::WorkerPools;

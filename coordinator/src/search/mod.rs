@@ -1,15 +1,13 @@
 //! The search path: fans a vector or keyword query out to the shards and merges their results.
 //!
 //! [`Searcher`] validates the request and consults the result cache. `execute` runs the phases,
-//! `hybrid` fuses two rankings, `replicas` chooses the replica for each read, and `samples`
-//! estimates filter selectivity for the planner. See `docs/explanation/search.md`.
+//! `hybrid` fuses two rankings, and `samples` estimates filter selectivity for the planner.
+//! See `docs/explanation/search.md`.
 
 mod execute;
 mod explain;
-mod hedge;
 mod hybrid;
 mod like;
-mod replicas;
 mod sample_cache;
 mod samples;
 mod statistics;
@@ -20,8 +18,8 @@ use crate::agents::AgentClient;
 use crate::cache::results::ResultCache;
 use crate::embedding::Embedders;
 use crate::routing::error::RequestError;
-use crate::routing::failover_retry::FailoverWaiter;
 use crate::routing::layout::read_in_one_layout;
+use crate::routing::replicas::{ReplicaReader, ReplicaRouter};
 use crate::routing::scope::{CollectionScope, RoutingWatch};
 use crate::routing::search_request::{self, ValidatedSearch};
 use crate::routing::vectors;
@@ -29,7 +27,6 @@ use crate::telemetry::Metrics;
 use crate::traces;
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::NamespaceGrant;
-use atoll_core::routing::replicas::HedgeBudget;
 use atoll_fairness::ImportThrottle;
 use atoll_postgres::pool::WorkerPools;
 use atoll_postgres::sql::knn::SearchScope;
@@ -37,8 +34,6 @@ use atoll_proto::api::search::{SearchRequest, SearchResponse};
 use atoll_proto::api::text::SearchMode;
 use atoll_proto::{CollectionName, Vector};
 use execute::{SearchContext, SearchQuery};
-use parking_lot::Mutex;
-use replicas::ReplicaReader;
 use samples::TableSamples;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -55,9 +50,7 @@ pub struct Searcher {
     samples: Arc<TableSamples>,
     metrics: Metrics,
     cache: Arc<ResultCache>,
-    /// Limits the rate of hedged reads across all searches.
-    hedge_budget: Arc<Mutex<HedgeBudget>>,
-    failover: FailoverWaiter,
+    replicas: ReplicaRouter,
     import_throttle: Arc<ImportThrottle>,
 }
 
@@ -71,8 +64,7 @@ pub struct SearcherDeps {
     pub statistics: Arc<dyn PlannerStatistics>,
     pub metrics: Metrics,
     pub cache: ResultCache,
-    /// Holds reads during a failover.
-    pub failover: FailoverWaiter,
+    pub replicas: ReplicaRouter,
     /// Receives the latency of each search.
     pub import_throttle: Arc<ImportThrottle>,
 }
@@ -102,8 +94,7 @@ impl Searcher {
             samples: TableSamples::new(),
             metrics: deps.metrics,
             cache: Arc::new(deps.cache),
-            hedge_budget: Arc::default(),
-            failover: deps.failover,
+            replicas: deps.replicas,
             import_throttle: deps.import_throttle,
         }
     }
@@ -127,7 +118,7 @@ impl Searcher {
         let started = Instant::now();
         let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
         let search = search_request::validate(request, &scope)?;
-        let reader = ReplicaReader::new(self, &search, scope.routing.version, session.clone());
+        let reader = ReplicaReader::new(&self.replicas, search.read_policy, scope.routing.version, session.clone());
         let vector = self.query_vector(&scope, &search, &reader, deadline).await?;
 
         // The embedder's latency does not depend on imports, so the timer starts after it.
@@ -185,7 +176,8 @@ impl Searcher {
         vector: &Vector,
         deadline: Instant,
     ) -> Result<SearchResponse, RequestError> {
-        let reader = &ReplicaReader::new(self, search, scope.routing.version, SessionToken::default());
+        let reader =
+            &ReplicaReader::new(&self.replicas, search.read_policy, scope.routing.version, SessionToken::default());
         let query = SearchQuery::Vector(vector);
         let started = Instant::now();
         let context = SearchContext { searcher: self, scope, search, reader, query, started, deadline };

@@ -2,7 +2,6 @@
 
 use crate::agents::AgentStatusCache;
 use atoll_proto::{CollectionName, Namespace, ShardId, WorkerId};
-use std::time::Duration;
 
 /// The statistics that agents report. A table is identified by its collection and its shard, which
 /// is `None` for a reference collection (one full copy per group).
@@ -18,9 +17,6 @@ pub trait PlannerStatistics: Send + Sync {
 
     /// Returns true if a table has a valid `hnsw` or `vchordrq` index.
     fn has_hnsw_index(&self, shard: Option<ShardId>, collection: &CollectionName) -> bool;
-
-    /// Returns true if a standby may lag behind its primary by more than `max_lag`.
-    fn is_standby_stale(&self, standby: WorkerId, max_lag: Duration) -> bool;
 
     /// Returns the age of a worker's row counts, or `None` if it is unknown.
     fn statistics_age_seconds(&self, worker: WorkerId) -> Option<u64>;
@@ -41,10 +37,6 @@ impl PlannerStatistics for AgentStatusCache {
 
     fn has_hnsw_index(&self, shard: Option<ShardId>, collection: &CollectionName) -> bool {
         self.hnsw_ready(shard, collection)
-    }
-
-    fn is_standby_stale(&self, standby: WorkerId, max_lag: Duration) -> bool {
-        AgentStatusCache::is_standby_stale(self, standby, max_lag)
     }
 
     fn statistics_age_seconds(&self, worker: WorkerId) -> Option<u64> {

@@ -4,7 +4,7 @@ use super::SearchContext;
 use crate::routing::directory::{GroupLookup, lookup_deadline};
 use crate::routing::error::RequestError;
 use crate::routing::layout::split_scope_by_shard;
-use crate::search::replicas::ReplicaPreference;
+use crate::routing::replicas::ReplicaPreference;
 use atoll_core::routing::ShardRoute;
 use atoll_core::routing::grants::AccessScope;
 use atoll_postgres::sql::knn::SearchScope;

@@ -19,10 +19,10 @@ pub(super) use fetch::build_knn_batch;
 pub(crate) use plan::{SearchPlan, ShardSearch, plan};
 pub(super) use respond::{short_reason, summarize};
 
-use super::replicas::ReplicaReader;
 use super::{Searcher, explain};
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
+use crate::routing::replicas::ReplicaReader;
 use crate::routing::scope::CollectionScope;
 use crate::routing::search_request::ValidatedSearch;
 use crate::telemetry::millis;

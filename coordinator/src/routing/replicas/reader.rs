@@ -1,17 +1,9 @@
-//! Chooses the replica for each read of a search, according to its consistency level.
-//!
-//! - `primary` reads the primary.
-//! - `session` reads a standby that has replayed the session's position, or else the primary.
-//! - `eventual` reads the replica with the lowest estimated latency, and hedges to the others.
-//!
-//! A session's position in a group is the LSN that the client has written or read up to, with the
-//! group's generation, which increases when the primary changes. The session token carries it.
+//! Runs the reads of one request on the replicas that its [`ReadPolicy`] permits.
 
-use super::Searcher;
 use super::hedge::{HedgeDelays, hedged_request};
+use super::{ReadPolicy, ReplicaRouter};
 use crate::routing::failover_retry::WaitPermit;
 use crate::routing::scope::{ShardTarget, read_with_retry, wait_for_catalog_version};
-use crate::routing::search_request::ValidatedSearch;
 use atoll_core::consistency::{GroupPosition, ReplayCheck, ReplayRequirement, SessionToken};
 use atoll_core::routing::replicas::{HedgeBudget, rank_replicas};
 use atoll_postgres::pool::{ShardError, WorkerPool};
@@ -24,7 +16,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Maximum wait for a standby to replay the required LSN. Replay usually takes less time than a
-/// search. After this, the read falls back to the primary.
+/// read. After this, the read falls back to the primary.
 const REPLAY_TIMEOUT: Duration = Duration::from_millis(50);
 /// Interval between polls of a standby's replay LSN.
 const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(4);
@@ -35,18 +27,18 @@ const STALL_TIMEOUT_DIVISOR: u32 = 4;
 const MAX_ROUNDS: usize = 3;
 const ROUND_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Routes the reads of one search to replicas, and tracks the WAL positions that they observed.
+/// Routes the reads of one request to replicas, and tracks the WAL positions that they observed.
 pub(crate) struct ReplicaReader<'a> {
-    searcher: &'a Searcher,
-    search: &'a ValidatedSearch,
-    /// The version of the routing snapshot that the search started with. After a restart, the
-    /// search's routes are newer, which is safe.
+    router: &'a ReplicaRouter,
+    policy: ReadPolicy,
+    /// The version of the routing snapshot that the request started with. After a restart, the
+    /// request's routes are newer, which is safe.
     catalog_version: CatalogVersion,
     /// The token that the client sent.
     session: SessionToken,
-    /// The WAL positions that this search's reads observed.
+    /// The WAL positions that this request's reads observed.
     observed: Mutex<SessionToken>,
-    /// The permit to wait for a failover, shared by all reads of the search.
+    /// The permit to wait for a failover, shared by all reads of the request.
     wait_permit: WaitPermit,
 }
 
@@ -62,14 +54,14 @@ pub(crate) enum ReplicaPreference {
 
 impl<'a> ReplicaReader<'a> {
     pub(crate) fn new(
-        searcher: &'a Searcher,
-        search: &'a ValidatedSearch,
+        router: &'a ReplicaRouter,
+        policy: ReadPolicy,
         catalog_version: CatalogVersion,
         session: SessionToken,
     ) -> Self {
         Self {
-            searcher,
-            search,
+            router,
+            policy,
             catalog_version,
             session,
             observed: Mutex::default(),
@@ -77,32 +69,32 @@ impl<'a> ReplicaReader<'a> {
         }
     }
 
-    /// Returns true if the search may read only primaries.
-    pub(super) fn is_primary_only(&self) -> bool {
-        self.search.consistency == Consistency::Primary
+    /// Returns true if the request may read only primaries.
+    pub(crate) fn is_primary_only(&self) -> bool {
+        self.policy.consistency == Consistency::Primary
     }
 
-    /// Returns true if the session token is from a newer catalog version than this search's routing
+    /// Returns true if the session token is from a newer catalog version than this request's routing
     /// snapshot, so that any shard may have moved.
-    pub(super) fn is_routing_stale(&self) -> bool {
+    pub(crate) fn is_routing_stale(&self) -> bool {
         self.session.catalog_version() > self.catalog_version
     }
 
-    /// Returns the client's token, advanced by the positions that this search observed.
+    /// Returns the client's token, advanced by the positions that this request observed.
     pub(crate) fn session_token(&self) -> SessionToken {
         self.session.followed_by(&self.observed.lock())
     }
 
     /// Runs `read` on a replica in the group of `target`. Returns the replica that served it, along
     /// with the result.
-    pub(super) async fn read<T, F: Future<Output = Result<ReadOutput<T>, ShardError>>>(
+    pub(crate) async fn read<T, F: Future<Output = Result<ReadOutput<T>, ShardError>>>(
         &self,
         target: &ShardTarget,
         preference: ReplicaPreference,
         deadline: Instant,
         read: impl Fn(ShardTarget, LsnTracking) -> F,
     ) -> (ShardTarget, Result<T, ShardError>) {
-        match self.search.consistency {
+        match self.policy.consistency {
             Consistency::Primary => self.read_primary(target, deadline, &read).await,
             Consistency::Session => box_future(|| self.read_session(target, preference, deadline, &read)).await,
             Consistency::Eventual => box_future(|| self.read_eventual(target, preference, deadline, &read)).await,
@@ -125,15 +117,15 @@ impl<'a> ReplicaReader<'a> {
         self.read_primary_with_retry(target, deadline, read).await
     }
 
-    /// Reads from the primary. Waits for a failover unless the search accepts a partial result.
+    /// Reads from the primary. Waits for a failover unless the request accepts a partial result.
     async fn read_primary_with_retry<T, F: Future<Output = Result<T, ShardError>>>(
         &self,
         target: &ShardTarget,
         deadline: Instant,
         read: impl Fn(ShardTarget) -> F,
     ) -> (ShardTarget, Result<T, ShardError>) {
-        let Searcher { routing_watch, workers, failover, .. } = self.searcher;
-        if self.search.partial.allow {
+        let ReplicaRouter { routing_watch, workers, failover, .. } = self.router;
+        if self.policy.allows_partial {
             // A client that accepts a partial result does not wait for a missing shard.
             read_with_retry(routing_watch, workers, target, deadline, read).await
         } else {
@@ -150,12 +142,12 @@ impl<'a> ReplicaReader<'a> {
         deadline: Instant,
         read: &impl Fn(ShardTarget, LsnTracking) -> F,
     ) -> (ShardTarget, Result<T, ShardError>) {
-        let Searcher { routing_watch, workers, .. } = self.searcher;
+        let ReplicaRouter { routing_watch, workers, .. } = self.router;
         let mut target = target.clone();
         let mut round = 1;
 
         loop {
-            // During a failover, a search that no standby can serve waits for the new primary.
+            // During a failover, a read that no standby can serve waits for the new primary.
             let standbys = &target.route.standbys;
             if !standbys.is_empty() && standbys.iter().all(|standby| self.is_stale(standby.worker)) {
                 let primary = target.on_member(workers, &target.route.primary);
@@ -246,7 +238,7 @@ impl<'a> ReplicaReader<'a> {
             ReplayRequirement::for_session(&self.session, route.group, route.group_generation, catalog_version);
         let requirement = requirement.filter(|_| !must_use_primary);
 
-        let primary = target.on_member(&self.searcher.workers, &route.primary);
+        let primary = target.on_member(&self.router.workers, &route.primary);
         let mut targets = if requirement.is_some() { self.ranked_replicas(target, preference) } else { Vec::new() };
         targets.retain(|target| !target.is_primary());
         targets.push(primary.clone());
@@ -280,7 +272,7 @@ impl<'a> ReplicaReader<'a> {
             return Some(target.clone());
         }
 
-        let Searcher { routing_watch, workers, .. } = self.searcher;
+        let ReplicaRouter { routing_watch, workers, .. } = self.router;
         if wait_for_catalog_version(routing_watch, required_version, deadline).await {
             target.refresh(routing_watch, workers)
         } else {
@@ -353,10 +345,10 @@ impl<'a> ReplicaReader<'a> {
     }
 
     /// Returns the group's eligible replicas in the order in which to try them. Skips standbys that
-    /// may exceed the search's `max_staleness`.
+    /// may exceed the request's `max_staleness`.
     fn ranked_replicas(&self, target: &ShardTarget, preference: ReplicaPreference) -> Vec<ShardTarget> {
         let route = &target.route;
-        let workers = &self.searcher.workers;
+        let workers = &self.router.workers;
 
         let standbys = route.standbys.iter().filter(|standby| !self.is_stale(standby.worker));
         let members = std::iter::once(&route.primary).chain(standbys);
@@ -375,19 +367,19 @@ impl<'a> ReplicaReader<'a> {
     }
 
     fn is_stale(&self, standby: WorkerId) -> bool {
-        self.search.max_staleness.is_some_and(|max_lag| self.searcher.statistics.is_standby_stale(standby, max_lag))
+        self.policy.max_staleness.is_some_and(|max_lag| self.router.status_cache.is_standby_stale(standby, max_lag))
     }
 
     /// Records that a read at `target` observed nothing beyond `lsn`.
     fn record_position(&self, target: &ShardTarget, lsn: Lsn) {
         let position = GroupPosition { generation: target.route.group_generation, lsn };
         // The current version is at least as new as the one that resolved `target`.
-        let catalog_version = self.searcher.routing_watch.borrow().version;
+        let catalog_version = self.router.routing_watch.borrow().version;
         self.observed.lock().add(target.route.group, position, catalog_version);
     }
 
     fn hedge_budget(&self) -> MutexGuard<'_, HedgeBudget> {
-        self.searcher.hedge_budget.lock()
+        self.router.hedge_budget.lock()
     }
 }
 
