@@ -490,7 +490,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         statistics: table_stats.clone(),
         metrics: metrics.clone(),
         cache,
-        replicas,
+        replicas: replicas.clone(),
         import_throttle: Arc::clone(&import_throttle),
         embedders: embedders.clone(),
     });
@@ -520,7 +520,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
 
     let secret = credentials.cluster.clone();
     let cursors = CursorSigner::new(move || secret.accepted());
-    let reader = EntryReader::new(routing_watch, workers.clone(), cursors, read_waiter);
+    let reader = EntryReader::new(routing_watch, workers.clone(), cursors, read_waiter, replicas);
 
     AppState::new(AppComponents {
         findings,

@@ -11,7 +11,7 @@ from . import _wire as wire
 from ._catalog import unless_missing
 from ._session import Operation, Page, PagedOperation, Session
 from .errors import error_from_problem
-from .inputs import Include, NewEntry, Scope, SearchOptions, Vector
+from .inputs import Include, NewEntry, ReadOptions, Scope, SearchOptions, Vector
 from .results import CollectionInfo, Entry, Explanation, SearchResult
 
 if TYPE_CHECKING:
@@ -35,19 +35,31 @@ class ReadOperations:
         """Returns the collection's settings and size."""
         return wire.decode_collection((yield from self._session.request("GET", self._path())))
 
-    def get(self, namespace: str, key: str) -> Operation[Entry | None]:
+    def get(
+        self, namespace: str, key: str, **options: Unpack[ReadOptions]
+    ) -> Operation[Entry | None]:
         """Returns an entry with all its fields, or `None` if it does not exist."""
-        request = self._session.request("GET", self._path("namespaces", namespace, "entries", key))
+        target = self._path("namespaces", namespace, "entries", key)
+        if query := wire.encode_options(options):
+            if unknown := query.keys() - ReadOptions.__annotations__.keys():
+                raise TypeError(f"get() got an unexpected keyword argument {min(unknown)!r}")
+            target += "?" + urlencode(query)
+        request = self._session.request("GET", target)
         body = yield from unless_missing(request, "entry-not-found")
         return None if body is None else wire.decode_entry(body)
 
     def get_many(
-        self, namespace: str, keys: Iterable[str], *, include: Include | None = None
+        self,
+        namespace: str,
+        keys: Iterable[str],
+        *,
+        include: Include | None = None,
+        **options: Unpack[ReadOptions],
     ) -> Operation[list[Entry]]:
         """Returns the entries that exist, in the order of `keys` and once each."""
         entries: list[Entry] = []
         for ids in id_chunks(namespace, keys):
-            request = wire.encode_options({"ids": ids, "include": include})
+            request = wire.encode_options({**options, "ids": ids, "include": include})
             body = yield from self._session.request("POST", self._path("entries", "get"), request)
             entries.extend(map(wire.decode_entry, body["entries"]))
         return entries
@@ -78,7 +90,7 @@ class ReadOperations:
         """
         include = ["value", "metadata", "tags", "vector"]
         request = wire.encode_options({**scope, "order": "key:asc", "include": include})
-        if not scope.keys() - {"filter"}:
+        if not scope.keys() - {"filter", *ReadOptions.__annotations__}:
             request["all"] = True
 
         def decode(body: dict[str, Any]) -> NewEntry:

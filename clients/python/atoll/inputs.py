@@ -62,7 +62,14 @@ class NewEntry(TypedDict, total=False):
     ttl_seconds: int | None
 
 
-class Scope(TypedDict, total=False):
+class ReadOptions(TypedDict, total=False):
+    """The replicas that may serve a read. The default is the primary."""
+
+    consistency: Literal["primary", "session", "eventual"] | None
+    max_staleness_ms: int | None
+
+
+class Scope(ReadOptions, total=False):
     """The entries to read: one of the first 4 fields, and optionally a filter."""
 
     namespace: str | None
@@ -93,8 +100,6 @@ class SearchOptions(Scope, total=False):
     ef: int | None
     exact: bool | None
     overfetch: float | None
-    consistency: Literal["primary", "session", "eventual"] | None
-    max_staleness_ms: int | None
     partial: Mapping[str, Any] | None
     cache: Literal["use", "bypass"] | None
     explain: bool | None

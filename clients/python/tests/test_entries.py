@@ -182,3 +182,13 @@ def test_async_client_serves_concurrent_tasks(
             return [entry.key async for entry in notes.list_entries(namespace=namespace)]
 
     assert asyncio.run(write_and_list()) == list("abcd")
+
+
+def test_reads_take_a_consistency_level(notes: Collection, namespace: str) -> None:
+    fill(notes, namespace)
+    assert notes.get(namespace, "n0", consistency="eventual", max_staleness_ms=5000)
+    assert len(notes.get_many(namespace, ["n0", "n1"], consistency="session")) == 2
+    assert notes.count(namespace=namespace, consistency="session") == 3
+    assert len(list(notes.list_entries(namespace=namespace, consistency="eventual"))) == 3
+    with pytest.raises(atoll.AtollError, match="max_staleness_ms"):
+        notes.get(namespace, "n0", max_staleness_ms=5000)

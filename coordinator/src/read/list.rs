@@ -2,10 +2,11 @@
 
 use super::page_merger::{MergedPage, PageMerger};
 use super::scatter::{MAX_CONCURRENT_BATCHES, ShardQuery};
-use super::{EntryReader, ReadOptions};
+use super::{EntryReader, ReadContext, ReadOptions, SessionRead};
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::namespace_selection;
+use crate::routing::replicas::ReadPolicy;
 use crate::routing::scope::CollectionScope;
 use crate::traces;
 use atoll_core::filter;
@@ -32,7 +33,7 @@ impl EntryReader {
         collection: &CollectionName,
         request: &ListEntriesRequest,
         options: &ReadOptions,
-    ) -> Result<EntryPage, RequestError> {
+    ) -> Result<SessionRead<EntryPage>, RequestError> {
         let ListEntriesRequest { namespace, namespaces, prefix, all, .. } = request;
         if !(1..=limits::MAX_PAGE_ENTRIES).contains(&request.limit) {
             let detail = format!("limit must be 1 to {}, got {}", limits::MAX_PAGE_ENTRIES, request.limit);
@@ -46,6 +47,7 @@ impl EntryReader {
         let scope = &CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         scope.authorize_search(selected)?;
         let filter = validate_filter(request.filter.as_ref())?;
+        let policy = ReadPolicy::new(scope, request.consistency, request.max_staleness_ms)?;
 
         // A cursor is valid for one combination of collection, namespaces, filter and order. It names
         // no shard, so it survives resharding.
@@ -65,14 +67,15 @@ impl EntryReader {
             include: &request.include,
         };
 
-        let attempt = |scope: CollectionScope| async move { self.merge_pages(&scope, selected, page, options).await };
+        let context = &self.context(scope, policy, options);
+        let attempt = |scope: CollectionScope| async move { self.merge_pages(&scope, selected, page, context).await };
         let reading = read_in_one_layout(&self.routing_watch, scope, options.deadline, attempt);
         let MergedPage { entries, has_more } = reading.instrument(traces::phase("read")).await?;
 
         let next_cursor =
             entries.last().filter(|_| has_more).map(|last| self.cursor_signer.sign(&list_id, &last.position));
         let entries = entries.into_iter().map(|listed| listed.entry).collect();
-        Ok(EntryPage { entries, next_cursor })
+        Ok(context.finish(EntryPage { entries, next_cursor }))
     }
 
     /// Merges the shards' entries into a page of fewer than `page.limit` entries.
@@ -84,11 +87,11 @@ impl EntryReader {
         scope: &CollectionScope,
         selected: &SearchScope,
         page: &PageQuery<'_>,
-        options: &ReadOptions,
+        context: &ReadContext<'_>,
     ) -> Result<MergedPage, RequestError> {
         debug_assert!(page.limit >= 2, "the limit includes the extra row that shows a next page");
 
-        let shards = self.locate(scope, selected, options).await?;
+        let shards = self.locate(scope, selected, context).await?;
         let first_limit = first_read_limit(page.limit, shards.len());
 
         let mut first_reads = Vec::new();
@@ -106,7 +109,7 @@ impl EntryReader {
             }
             merger.add(entries);
         };
-        self.scatter(scope, &first_reads, options, merge).await?;
+        self.scatter(&first_reads, context, merge).await?;
 
         // The shards that stopped earliest come first, because their entries may fill the page.
         unfinished.sort_by(|(a, _), (b, _)| merger.compare(a, b));
@@ -128,7 +131,7 @@ impl EntryReader {
                 merger.remove_repeated(&mut entries.rows);
                 merger.add(entries);
             };
-            self.scatter(scope, &next_reads, options, merge).await?;
+            self.scatter(&next_reads, context, merge).await?;
         }
     }
 
@@ -141,12 +144,17 @@ impl EntryReader {
         collection: &CollectionName,
         request: &CountEntriesRequest,
         options: &ReadOptions,
-    ) -> Result<u64, RequestError> {
-        let CountEntriesRequest { namespace, namespaces, prefix, all, filter } = request;
+    ) -> Result<SessionRead<u64>, RequestError> {
+        let CountEntriesRequest { namespace, namespaces, prefix, all, filter, .. } = request;
         let selected = parse_scope(namespace.as_ref(), namespaces.as_deref(), prefix.as_deref(), *all)?;
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let policy = ReadPolicy::new(&scope, request.consistency, request.max_staleness_ms)?;
 
-        self.count_entries(&scope, &selected.unwrap_or(SearchScope::All), filter.as_ref(), options).await
+        let context = self.context(&scope, policy, options);
+        let selected = selected.unwrap_or(SearchScope::All);
+        let count = self.count_entries(&scope, &selected, filter.as_ref(), &context).await?;
+
+        Ok(context.finish(count))
     }
 
     pub(super) async fn count_entries(
@@ -154,14 +162,14 @@ impl EntryReader {
         scope: &CollectionScope,
         selected: &SearchScope,
         filter: Option<&Filter>,
-        options: &ReadOptions,
+        context: &ReadContext<'_>,
     ) -> Result<u64, RequestError> {
         scope.authorize_search(selected)?;
         let filter = validate_filter(filter)?;
         let filter = filter.as_ref();
 
-        let attempt = |scope: CollectionScope| async move { self.sum_counts(&scope, selected, filter, options).await };
-        let reading = read_in_one_layout(&self.routing_watch, scope, options.deadline, attempt);
+        let attempt = |scope: CollectionScope| async move { self.sum_counts(&scope, selected, filter, context).await };
+        let reading = read_in_one_layout(&self.routing_watch, scope, context.deadline, attempt);
         reading.instrument(traces::phase("read")).await
     }
 
@@ -170,9 +178,9 @@ impl EntryReader {
         scope: &CollectionScope,
         selected: &SearchScope,
         filter: Option<&filter::Expr>,
-        options: &ReadOptions,
+        context: &ReadContext<'_>,
     ) -> Result<u64, RequestError> {
-        let shards = self.locate(scope, selected, options).await?;
+        let shards = self.locate(scope, selected, context).await?;
 
         let mut queries = Vec::new();
         for (target, selected) in &shards {
@@ -181,7 +189,7 @@ impl EntryReader {
 
         let mut total = 0;
         let add = |_, counts: ReservedRows<EntryCount>| total += counts.rows.iter().map(|count| count.0).sum::<u64>();
-        self.scatter(scope, &queries, options, add).await?;
+        self.scatter(&queries, context, add).await?;
         Ok(total)
     }
 }
@@ -211,7 +219,7 @@ fn parse_scope(
         Some(namespace) => Ok(Some(SearchScope::Namespaces(vec![namespace.clone()]))),
         None if has_selection => {
             let selected = namespace_selection::parse(namespaces, prefix, all);
-            selected.map(Some).map_err(|error| RequestError::Invalid(vec![error]))
+            selected.map(Some).map_err(RequestError::from)
         }
         None => Ok(None),
     }

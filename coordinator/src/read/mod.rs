@@ -1,5 +1,5 @@
 //! The read path: gets entries by ID, lists, counts, exports and backs them up, and lists
-//! namespaces. All reads go to primaries.
+//! namespaces. Gets, lists and counts choose their replicas like searches. The others read primaries.
 
 mod backup;
 mod cursor;
@@ -11,9 +11,10 @@ mod page_merger;
 mod scatter;
 
 use crate::routing::error::RequestError;
-use crate::routing::failover_retry::{FailoverWaiter, WaitPermit};
+use crate::routing::failover_retry::FailoverWaiter;
 use crate::routing::fan_out::limit_per_worker;
 use crate::routing::layout::read_in_one_layout;
+use crate::routing::replicas::{ReadPolicy, ReplicaPreference, ReplicaReader, ReplicaRouter};
 use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
 use crate::routing::worker_span;
 use crate::traces;
@@ -22,7 +23,7 @@ use atoll_core::routing::ShardRoute;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_postgres::pool::{ShardError, WorkerPools};
 use atoll_postgres::sql::knn::SearchScope;
-use atoll_postgres::sql::read;
+use atoll_postgres::sql::{LsnTracking, ReadOutput, read};
 use atoll_proto::api::entry::{Entry, EntryId, GetEntriesRequest};
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace, ShardId, error_chain};
@@ -42,24 +43,30 @@ pub struct EntryReader {
     workers: Arc<WorkerPools>,
     cursor_signer: CursorSigner,
     failover_waiter: FailoverWaiter,
+    replicas: ReplicaRouter,
 }
 
-/// Per-request state of a read.
+/// The options of a read, from its headers.
 #[derive(Debug)]
 pub struct ReadOptions {
-    session: SessionToken,
-    grant: NamespaceGrant,
-    deadline: Instant,
-    /// Permit to wait for a failover, shared by all shard reads of the request.
-    wait_permit: WaitPermit,
+    pub session: SessionToken,
+    /// The namespaces that the request's API key may access.
+    pub grant: NamespaceGrant,
+    pub deadline: Instant,
 }
 
-impl ReadOptions {
-    /// Creates the options for a request with this session token and deadline. `grant` holds the
-    /// namespaces that the request's API key may access.
-    pub fn new(session: SessionToken, grant: NamespaceGrant, deadline: Instant) -> Self {
-        Self { session, grant, deadline, wait_permit: WaitPermit::default() }
-    }
+/// The result of a read that standbys may serve.
+#[derive(Debug)]
+pub struct SessionRead<T> {
+    pub value: T,
+    /// The client's token, advanced by the WAL positions that a `session` read observed.
+    pub session: SessionToken,
+}
+
+/// The state that all shard reads of one request share.
+struct ReadContext<'a> {
+    replicas: ReplicaReader<'a>,
+    deadline: Instant,
 }
 
 /// The location and size of a namespace.
@@ -80,8 +87,9 @@ impl EntryReader {
         workers: Arc<WorkerPools>,
         cursor_signer: CursorSigner,
         failover_waiter: FailoverWaiter,
+        replicas: ReplicaRouter,
     ) -> Self {
-        Self { routing_watch, workers, cursor_signer, failover_waiter }
+        Self { routing_watch, workers, cursor_signer, failover_waiter, replicas }
     }
 
     /// Returns the requested entries in request order, omitting those that do not exist.
@@ -93,7 +101,7 @@ impl EntryReader {
         collection: &CollectionName,
         request: &GetEntriesRequest,
         options: &ReadOptions,
-    ) -> Result<Vec<Entry>, RequestError> {
+    ) -> Result<SessionRead<Vec<Entry>>, RequestError> {
         let count = request.ids.len();
         if count > limits::MAX_BATCH_ENTRIES {
             let detail = format!("expected at most {} IDs, got {count}", limits::MAX_BATCH_ENTRIES);
@@ -101,16 +109,21 @@ impl EntryReader {
         }
 
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
-        let attempt = |scope: CollectionScope| async move { self.get_entries(&scope, request, options).await };
+        let policy = ReadPolicy::new(&scope, request.consistency, request.max_staleness_ms)?;
+        let context = &self.context(&scope, policy, options);
+
+        let attempt = |scope: CollectionScope| async move { self.get_entries(&scope, request, context).await };
         let reading = read_in_one_layout(&self.routing_watch, &scope, options.deadline, attempt);
-        reading.instrument(traces::phase("read")).await
+        let entries = reading.instrument(traces::phase("read")).await?;
+
+        Ok(context.finish(entries))
     }
 
     async fn get_entries(
         &self,
         scope: &CollectionScope,
         request: &GetEntriesRequest,
-        options: &ReadOptions,
+        context: &ReadContext<'_>,
     ) -> Result<Vec<Entry>, RequestError> {
         let mut by_shard: BTreeMap<ShardId, (ShardTarget, Vec<EntryId>)> = BTreeMap::new();
         for id in &request.ids {
@@ -122,8 +135,8 @@ impl EntryReader {
 
         let mut gets = Vec::new();
         for (target, ids) in by_shard.values() {
-            let get = self.read_shard(scope, target, options, move |target: ShardTarget| async move {
-                read::get(&target.pool, &target.table, ids, None, &request.include, options.deadline).await
+            let get = context.read_shard(target, move |target: ShardTarget, tracking| async move {
+                read::get(&target.pool, &target.table, ids, None, &request.include, tracking, context.deadline).await
             });
             gets.push((target.pool.worker_id(), get));
         }
@@ -155,7 +168,8 @@ impl EntryReader {
         options.deadline = now + options.deadline.saturating_duration_since(now) * 3 / 4;
 
         let selected = SearchScope::Namespaces(vec![namespace.clone()]);
-        let count = match self.count_entries(&scope, &selected, None, &options).await {
+        let context = self.context(&scope, ReadPolicy::default(), &options);
+        let count = match self.count_entries(&scope, &selected, None, &context).await {
             Ok(count) => Some(count),
             Err(error) => {
                 tracing::debug!(error = error_chain(&error), "failed to count the namespace's entries");
@@ -172,24 +186,32 @@ impl EntryReader {
         Ok(NamespaceLocation { route, shards, count })
     }
 
-    /// Runs `read` on the target's primary, and retries it across moves and failovers.
-    async fn read_shard<T, F: Future<Output = Result<T, ShardError>>>(
+    /// Starts a request's reads in the routing snapshot of `scope`.
+    fn context(&self, scope: &CollectionScope, policy: ReadPolicy, options: &ReadOptions) -> ReadContext<'_> {
+        let replicas = ReplicaReader::new(&self.replicas, policy, scope.routing.version, options.session.clone());
+
+        ReadContext { replicas, deadline: options.deadline }
+    }
+}
+
+impl ReadContext<'_> {
+    /// Runs `read` on a replica in the target's group, and retries it across moves and failovers.
+    async fn read_shard<T, F: Future<Output = Result<ReadOutput<T>, ShardError>>>(
         &self,
-        scope: &CollectionScope,
         target: &ShardTarget,
-        options: &ReadOptions,
-        read: impl Fn(ShardTarget) -> F,
+        read: impl Fn(ShardTarget, LsnTracking) -> F,
     ) -> Result<T, RequestError> {
         let read = &read;
-        let catalog_version = scope.routing.version;
-        let read = |target: ShardTarget| async move {
-            target.check_not_superseded(&options.session, catalog_version)?;
+        let read = |target: ShardTarget, tracking| async move {
             let span = worker_span::sql("read", &target);
-            span.finish(read(target).await)
+            span.finish(read(target, tracking).await)
         };
 
-        let (target, result) =
-            self.failover_waiter.read_with_failover(target, options.deadline, &options.wait_permit, read).await;
+        let (target, result) = self.replicas.read(target, ReplicaPreference::Any, self.deadline, read).await;
         result.map_err(|error| target.read_error(error))
+    }
+
+    fn finish<T>(&self, value: T) -> SessionRead<T> {
+        SessionRead { value, session: self.replicas.session_token() }
     }
 }

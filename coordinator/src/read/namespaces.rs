@@ -4,11 +4,12 @@
 //! shards confirm each name, because a directory also has names whose entries were deleted or have expired.
 
 use super::scatter::ShardQuery;
-use super::{EntryReader, ReadOptions};
+use super::{EntryReader, ReadContext, ReadOptions};
 use crate::routing::directory::GroupLookup;
 use crate::routing::error::RequestError;
 use crate::routing::fan_out::limit_per_worker;
 use crate::routing::layout::read_in_one_layout;
+use crate::routing::replicas::ReadPolicy;
 use crate::routing::scope::{CollectionScope, ShardTarget};
 use crate::traces;
 use atoll_core::routing::ShardRoute;
@@ -17,6 +18,7 @@ use atoll_postgres::pool::ReservedRows;
 use atoll_postgres::sql::list::PageCursor;
 use atoll_postgres::sql::namespace_directory::NameRange;
 use atoll_postgres::sql::read::{self, NamespaceCount};
+use atoll_postgres::sql::{LsnTracking, ReadOutput};
 use atoll_proto::api::entry::NamespacePage;
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace, ShardId};
@@ -62,8 +64,10 @@ impl EntryReader {
         }
 
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let context = &self.context(&scope, ReadPolicy::default(), options);
+
         let attempt = |scope: CollectionScope| async move {
-            self.namespace_page(&scope, prefix, limit, cursor, with_counts, options).await
+            self.namespace_page(&scope, prefix, limit, cursor, with_counts, context).await
         };
         let reading = read_in_one_layout(&self.routing_watch, &scope, options.deadline, attempt);
         reading.instrument(traces::phase("read")).await
@@ -76,7 +80,7 @@ impl EntryReader {
         limit: u32,
         cursor: Option<&str>,
         with_counts: bool,
-        options: &ReadOptions,
+        context: &ReadContext<'_>,
     ) -> Result<NamespacePage, RequestError> {
         let list_id = serde_json::json!([scope.name, "namespaces", prefix]).to_string();
         let after: Option<PageCursor> = match cursor {
@@ -88,9 +92,9 @@ impl EntryReader {
         // The extra row shows whether there is a next page.
         let fetch_limit = limit + 1;
         let mut found = BTreeMap::new();
-        for access in options.grant.scopes_with_prefix(prefix) {
+        for access in scope.grant.scopes_with_prefix(prefix) {
             let wanted = fetch_limit - found.len() as u32;
-            found.extend(self.find_namespaces(scope, access, after.as_deref(), wanted, with_counts, options).await?);
+            found.extend(self.find_namespaces(scope, access, after.as_deref(), wanted, with_counts, context).await?);
 
             if found.len() >= fetch_limit as usize {
                 break;
@@ -118,7 +122,7 @@ impl EntryReader {
         after: Option<&str>,
         wanted: u32,
         with_counts: bool,
-        options: &ReadOptions,
+        context: &ReadContext<'_>,
     ) -> Result<BTreeMap<String, u64>, RequestError> {
         let lookups = GroupLookup::for_access(scope, &self.workers, access)?;
         let mut range = NameRange::new(access);
@@ -131,9 +135,9 @@ impl EntryReader {
         loop {
             // The rounds grow within a long run of names that have no rows, or whose table was dropped.
             let round_size = (wanted as usize - found.len() + empty_count).min(MAX_CANDIDATES_PER_ROUND);
-            let candidates = self.find_candidates(scope, &lookups, &range, round_size as u32, options).await?;
+            let candidates = self.find_candidates(scope, &lookups, &range, round_size as u32, context).await?;
 
-            let mut confirmed = self.confirm(scope, &candidates.names, with_counts, options).await?;
+            let mut confirmed = self.confirm(scope, &candidates.names, with_counts, context).await?;
             empty_count += round_size - confirmed.len();
             found.append(&mut confirmed);
 
@@ -151,10 +155,9 @@ impl EntryReader {
         lookups: &[GroupLookup<'a>],
         range: &NameRange,
         limit: u32,
-        options: &ReadOptions,
+        context: &ReadContext<'_>,
     ) -> Result<Candidates<'a>, RequestError> {
-        let reads: Vec<_> =
-            lookups.iter().map(|lookup| self.read_directory(scope, lookup, range, limit, options)).collect();
+        let reads: Vec<_> = lookups.iter().map(|lookup| context.read_directory(lookup, range, limit)).collect();
         let pages = join_all(reads).await;
 
         let mut candidates = Candidates::default();
@@ -177,10 +180,13 @@ impl EntryReader {
         let mut scans = Vec::new();
         for route in uncovered.iter().copied() {
             let scan = async move {
-                let read = |target: ShardTarget| async move {
-                    read::list_namespaces(&target.pool, &target.table, range, limit, options.deadline).await
+                let read = |target: ShardTarget, tracking| async move {
+                    debug_assert_eq!(tracking, LsnTracking::Off, "namespaces are listed on primaries");
+
+                    let names = read::list_namespaces(&target.pool, &target.table, range, limit, context.deadline);
+                    Ok(ReadOutput { value: names.await?, wal_span: None })
                 };
-                self.read_shard(scope, &scope.shard_target(&self.workers, route), options, read).await
+                context.read_shard(&scope.shard_target(&self.workers, route), read).await
             };
             scans.push((route.primary.worker, scan));
         }
@@ -202,7 +208,7 @@ impl EntryReader {
         scope: &CollectionScope,
         namespaces: &LocatedNames<'_>,
         with_counts: bool,
-        options: &ReadOptions,
+        context: &ReadContext<'_>,
     ) -> Result<BTreeMap<String, u64>, RequestError> {
         let mut by_shard = BTreeMap::<ShardId, (ShardTarget, Vec<String>)>::new();
         for (name, routes) in namespaces {
@@ -223,7 +229,7 @@ impl EntryReader {
                 *counts.entry(namespace).or_default() += entries;
             }
         };
-        self.scatter(scope, &queries, options, add).await?;
+        self.scatter(&queries, context, add).await?;
 
         Ok(counts)
     }

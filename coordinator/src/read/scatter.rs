@@ -1,8 +1,9 @@
 //! Runs one query on each of many shards, in batches by worker.
 
-use super::{EntryReader, ReadOptions};
+use super::{EntryReader, ReadContext};
 use crate::routing::error::RequestError;
-use crate::routing::scope::{CollectionScope, ShardTarget, reject_if_demoted};
+use crate::routing::replicas::ReplicaPreference;
+use crate::routing::scope::ShardTarget;
 use crate::routing::worker_span;
 use crate::traces::WorkerService;
 use atoll_fairness::MemorySize;
@@ -27,9 +28,8 @@ impl EntryReader {
     /// cancels the other queries.
     pub(super) async fn scatter<T: MemorySize>(
         &self,
-        scope: &CollectionScope,
         queries: &[ShardQuery<'_, T>],
-        options: &ReadOptions,
+        context: &ReadContext<'_>,
         mut merge: impl FnMut(usize, ReservedRows<T>),
     ) -> Result<(), RequestError> {
         let workers: Vec<WorkerId> = queries.iter().map(|shard| shard.target.pool.worker_id()).collect();
@@ -42,7 +42,7 @@ impl EntryReader {
             while running.len() < MAX_CONCURRENT_BATCHES
                 && let Some(batch) = batches.pop()
             {
-                running.push(async move { (self.run_batch(scope, queries, &batch, options).await, batch) });
+                running.push(async move { (self.run_batch(queries, &batch, context).await, batch) });
             }
 
             let Some((result, batch)) = running.next().await else { return Ok(()) };
@@ -68,40 +68,43 @@ impl EntryReader {
 
     async fn run_batch<T: MemorySize>(
         &self,
-        scope: &CollectionScope,
         queries: &[ShardQuery<'_, T>],
         batch: &[usize],
-        options: &ReadOptions,
+        context: &ReadContext<'_>,
     ) -> Result<Vec<ReservedRows<T>>, RequestError> {
         let ShardQuery { target: first, query } = &queries[batch[0]];
-        let deadline = options.deadline;
+        let deadline = context.deadline;
 
         if batch.len() == 1 {
-            let read = |target: ShardTarget| async move {
-                table_query::run(&target.pool, &[(&target.table, query)], deadline).await
+            let read = |target: ShardTarget, tracking| async move {
+                table_query::run(&target.pool, &[(&target.table, query)], tracking, deadline).await
             };
-            return self.read_shard(scope, first, options, read).await;
+            return context.read_shard(first, read).await;
         }
 
-        let mut shards = Vec::new();
-        let mut tables = Vec::new();
-        for index in batch {
-            let ShardQuery { target, query } = &queries[*index];
-            shards.push(target.route.shard);
-            tables.push((&target.table, query));
-        }
+        let targets = || batch.iter().map(|index| queries[*index].target);
+        let tables: Vec<_> =
+            batch.iter().map(|index| (&queries[*index].target.table, &queries[*index].query)).collect();
+        let tables = &tables;
 
-        let read_error = |error: ShardError| first.read_error(error);
-        first.check_not_superseded(&options.session, scope.routing.version).map_err(read_error)?;
-        if batch.iter().any(|index| self.failover_waiter.has_route_changed(queries[*index].target)) {
-            return Err(read_error(ShardError::Superseded { worker: first.pool.worker().to_owned() }));
-        }
+        // Only a single query follows its shard. After a move, a lagging standby may still have the old table.
+        let read = |replica: ShardTarget, tracking| async move {
+            let stale_batch = || ShardError::StaleBatch { worker: replica.pool.worker().to_owned() };
+            let has_changed = |target: &ShardTarget| self.failover_waiter.has_route_changed(target);
+            if targets().any(has_changed) {
+                return Err(stale_batch());
+            }
 
-        let span = worker_span::for_shards(WorkerService::Postgres, "read", first, shards.into_iter());
-        let rows = span.finish(table_query::run(&first.pool, &tables, deadline).await).map_err(read_error)?;
+            let shards = targets().map(|target| target.route.shard);
+            let span = worker_span::for_shards(WorkerService::Postgres, "read", &replica, shards);
+            match span.finish(table_query::run(&replica.pool, tables, tracking, deadline).await) {
+                Err(ShardError::Stale { .. }) => Err(stale_batch()),
+                result => result,
+            }
+        };
 
-        let primary = first.is_primary().then(|| first.pool.clone());
-        reject_if_demoted(primary, rows).map_err(read_error)
+        let (replica, result) = context.replicas.read(first, ReplicaPreference::Any, deadline, read).await;
+        result.map_err(|error| replica.read_error(error))
     }
 }
 

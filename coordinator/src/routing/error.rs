@@ -156,6 +156,12 @@ pub enum RequestError {
     TaskPanicked(#[source] tokio::task::JoinError),
 }
 
+impl From<FieldError> for RequestError {
+    fn from(error: FieldError) -> Self {
+        Self::Invalid(vec![error])
+    }
+}
+
 impl RequestError {
     /// Returns a validation error for the field at the JSON pointer `pointer`.
     pub fn invalid(pointer: impl Into<String>, detail: impl Into<String>) -> Self {

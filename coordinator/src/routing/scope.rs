@@ -396,7 +396,7 @@ pub async fn read_with_retry<T, F: Future<Output = Result<T, ShardError>>>(
 
 /// Discards a result that was meant to come from a primary if the server is now a standby. A stale
 /// routing table may still name that server, which can lag behind acknowledged writes.
-pub fn reject_if_demoted<T>(primary: Option<Arc<WorkerPool>>, result: T) -> Result<T, ShardError> {
+fn reject_if_demoted<T>(primary: Option<Arc<WorkerPool>>, result: T) -> Result<T, ShardError> {
     if let Some(pool) = primary.filter(|pool| pool.is_standby()) {
         // An externally managed server may keep its connections open across a promotion. Only a new
         // connection detects its current role.

@@ -25,7 +25,7 @@ pub(super) async fn fetch_entry_vector(
     let look_up = |target: ShardTarget, lsn_tracking| async move {
         let span = worker_span::sql("read", &target);
         let include = &[IncludeField::Vector];
-        span.finish(read::get_with_lsn(&target.pool, &target.table, ids, None, include, lsn_tracking, deadline).await)
+        span.finish(read::get(&target.pool, &target.table, ids, None, include, lsn_tracking, deadline).await)
     };
 
     let (target, result) = reader.read(&target, ReplicaPreference::Any, deadline, look_up).await;

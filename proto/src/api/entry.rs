@@ -2,6 +2,7 @@
 
 use crate::api::filter::Filter;
 use crate::api::problem::Problem;
+use crate::api::search::Consistency;
 use crate::{ETag, EntryKey, Namespace, ShardId, StoredMetadata, Vector};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
@@ -246,6 +247,12 @@ pub struct GetEntriesRequest {
     /// The fields to return. Defaults to `value`, `metadata` and `tags`.
     #[serde(default = "IncludeField::defaults")]
     pub include: Vec<IncludeField>,
+    /// Controls whether standbys may serve the request. Defaults to `primary`.
+    #[serde(default)]
+    pub consistency: Consistency,
+    /// With `eventual` consistency, the maximum staleness in milliseconds. Defaults to 10,000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_staleness_ms: Option<u32>,
 }
 
 /// A stored entry.
@@ -358,6 +365,12 @@ pub struct ListEntriesRequest {
     /// The `next_cursor` of the previous page. Omit it for the first page.
     #[serde(default)]
     pub cursor: Option<String>,
+    /// Controls whether standbys may serve the request. Defaults to `primary`.
+    #[serde(default)]
+    pub consistency: Consistency,
+    /// With `eventual` consistency, the maximum staleness in milliseconds. Defaults to 10,000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_staleness_ms: Option<u32>,
 }
 
 impl ListEntriesRequest {
@@ -401,6 +414,12 @@ pub struct CountEntriesRequest {
     /// Selects the entries to count. Null for all entries.
     #[serde(default)]
     pub filter: Option<Filter>,
+    /// Controls whether standbys may serve the request. Defaults to `primary`.
+    #[serde(default)]
+    pub consistency: Consistency,
+    /// With `eventual` consistency, the maximum staleness in milliseconds. Defaults to 10,000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_staleness_ms: Option<u32>,
 }
 
 /// Response of `POST …/entries/count`.

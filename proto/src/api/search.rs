@@ -149,7 +149,7 @@ impl SearchProfile {
     }
 }
 
-/// The read consistency of a search, which determines the group members that may serve it.
+/// The consistency of a read or search, which determines the group members that may serve it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]

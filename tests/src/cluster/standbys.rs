@@ -3,6 +3,7 @@
 
 use crate::api::client::TestClient;
 use crate::cluster::layout::WorkerLayout;
+use crate::cluster::{Cluster, sql};
 use crate::support::poll;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -124,4 +125,26 @@ pub fn restore_nonce_count(worker: &WorkerLayout) -> u64 {
     let bytes = std::fs::read(member_state_file(worker)).expect("a member has a state file");
     let state: Value = serde_json::from_slice(&bytes).expect("the state file is written atomically");
     state["restore_nonces"]["current"]["count"].as_u64().expect("the state file has restore nonces")
+}
+
+/// Returns an owner DSN for each standby of a cluster with one group. Standbys are physical copies, so
+/// the primary's password applies.
+pub fn owner_dsns(cluster: &Cluster, primary: &str) -> Vec<String> {
+    let workers = cluster.layout().workers;
+    let owner = workers.iter().find(|worker| worker.name == primary).expect("the primary is a worker").owner_dsn();
+    let (user, _) = owner.split_once('@').expect("a DSN has a user");
+
+    let dsn_for = |dsn: &str| format!("{user}@{}", dsn.split_once('@').expect("a DSN has a user").1);
+    workers.iter().filter(|worker| worker.name != primary).map(|worker| dsn_for(&worker.dsn)).collect()
+}
+
+/// Pauses a standby's WAL replay. The standby keeps receiving and acknowledging WAL.
+pub async fn pause_replay(standby_dsn: &str) {
+    sql::rows(standby_dsn, "select pg_wal_replay_pause()").await;
+
+    poll::until("replay to pause", Duration::from_secs(60), async || {
+        let state = sql::rows(standby_dsn, "select pg_get_wal_replay_pause_state()").await;
+        if state == ["paused"] { Ok(()) } else { Err(format!("{state:?}")) }
+    })
+    .await;
 }

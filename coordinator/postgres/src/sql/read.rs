@@ -23,20 +23,9 @@ use tokio_postgres::Row;
 
 pub(super) const NOT_EXPIRED: &str = "(expires_at is null or expires_at > now())";
 
-/// Returns the entries in `ids` that exist and match `filter`, in no particular order.
+/// Returns the entries in `ids` that exist and match `filter`, in no particular order, and the WAL
+/// positions that `tracking` requests.
 pub async fn get(
-    pool: &WorkerPool,
-    table: &ShardTable,
-    ids: &[EntryId],
-    filter: Option<&Expr>,
-    include: &[IncludeField],
-    deadline: Instant,
-) -> Result<Vec<Entry>, ShardError> {
-    Ok(get_with_lsn(pool, table, ids, filter, include, LsnTracking::Off, deadline).await?.value)
-}
-
-/// Like `get`, but also returns the WAL positions that `tracking` requests.
-pub async fn get_with_lsn(
     pool: &WorkerPool,
     table: &ShardTable,
     ids: &[EntryId],

@@ -1,6 +1,7 @@
 //! Runs read-only queries on several tables of one worker, as one pipeline on one connection.
 
 use super::ShardTable;
+use super::wal_position::{LsnTracking, ReadOutput, with_tracking};
 use crate::pool::lock_wait::TableAccess;
 use crate::pool::session::ReadSettings;
 use crate::pool::statement::SqlBuilder;
@@ -30,7 +31,8 @@ impl<T> std::fmt::Debug for TableQuery<'_, T> {
     }
 }
 
-/// Runs each query on its table, and returns their rows in the same order.
+/// Runs each query on its table, and returns their rows in the same order, with the WAL positions that
+/// `tracking` requests.
 ///
 /// Cancel safe: dropping the future cancels the running statement.
 ///
@@ -40,9 +42,10 @@ impl<T> std::fmt::Debug for TableQuery<'_, T> {
 pub async fn run<T: MemorySize>(
     pool: &WorkerPool,
     queries: &[(&ShardTable, &TableQuery<'_, T>)],
+    tracking: LsnTracking,
     deadline: Instant,
-) -> Result<Vec<ReservedRows<T>>, ShardError> {
-    debug_assert!(queries.len() <= MAX_PIPELINE_TABLES, "the caller splits a larger batch");
+) -> Result<ReadOutput<Vec<ReservedRows<T>>>, ShardError> {
+    debug_assert!((1..=MAX_PIPELINE_TABLES).contains(&queries.len()), "the caller splits a larger batch");
 
     let mut statements = Vec::with_capacity(queries.len());
     let mut access = TableAccess::default();
@@ -61,8 +64,10 @@ pub async fn run<T: MemorySize>(
             });
         }
 
-        join_all(reads).await.into_iter().collect::<Result<Vec<_>, _>>()
+        let (_, first_settings) = &statements[0];
+        let read_all = async { join_all(reads).await.into_iter().collect::<Result<Vec<_>, _>>() };
+        with_tracking(session, first_settings, tracking, read_all).await
     };
 
-    pool.run_on(access, deadline, run).await?.into_iter().collect()
+    pool.run_on(access, deadline, run).await?.and_then(|rows| rows.into_iter().collect())
 }

@@ -84,7 +84,7 @@ impl RequestOptions {
     }
 
     pub(crate) fn into_read_options(self) -> ReadOptions {
-        ReadOptions::new(self.session, self.grant, self.deadline)
+        ReadOptions { session: self.session, grant: self.grant, deadline: self.deadline }
     }
 
     /// Converts to the options of a write. `body` is the raw request body, which is part of the

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 /// for unaffected groups wait too.
 const NEW_PRIMARY_TIMEOUT: Duration = Duration::from_millis(200);
 
-const SESSION_HEADER: HeaderName = HeaderName::from_static("x-session-token");
+pub(crate) const SESSION_HEADER: HeaderName = HeaderName::from_static("x-session-token");
 
 /// Parses the request's session token. Returns an empty token if the header is absent.
 pub(crate) fn from_headers(headers: &HeaderMap) -> ApiResult<SessionToken> {

@@ -353,7 +353,6 @@ fn render_problem(
     identity: &RequestIdentity,
     log: fn(&Problem, &Method, Option<String>),
 ) -> Response {
-    let allow = response.headers().get(header::ALLOW).cloned();
     let error = match response.extensions_mut().remove::<ApiError>() {
         Some(error) => error,
         // MCP clients need the JSON-RPC error in the body, for example to negotiate a version.
@@ -370,11 +369,14 @@ fn render_problem(
     problem.traceparent = identity.traceparent.clone();
 
     log(&problem, method, cause.map(|cause| error_chain(&*cause)));
-    let mut response = problem_response(&problem);
-    if let Some(allow) = allow {
-        response.headers_mut().insert(header::ALLOW, allow);
+
+    let mut rendered = problem_response(&problem);
+    for name in [header::ALLOW, session_token::SESSION_HEADER] {
+        if let Some(value) = response.headers_mut().remove(&name) {
+            rendered.headers_mut().insert(name, value);
+        }
     }
-    response
+    rendered
 }
 
 fn log_public(problem: &Problem, method: &Method, chain: Option<String>) {

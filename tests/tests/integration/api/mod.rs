@@ -14,4 +14,5 @@ mod primary_key_lookup;
 mod response_fields;
 mod service_endpoints;
 mod slow_readers;
+mod standby_entry_reads;
 mod ttl_expiry;

@@ -130,7 +130,7 @@ async fn all_members_serve_eventual_searches(cluster: &Cluster, client: &TestCli
         by_standbys * 8 > shards_by_worker.values().sum(),
         "the standbys served too few shard queries: {shards_by_worker:?}"
     );
-    for standby in standby_owner_dsns(cluster, &primary) {
+    for standby in standbys::owner_dsns(cluster, &primary) {
         // Confirm with the standby's own statistics, which PostgreSQL updates after a few seconds.
         let scans = "select sum(coalesce(idx_scan, 0) + coalesce(seq_scan, 0)) from pg_stat_user_tables \
                      where relname = 'c' and pg_is_in_recovery()";
@@ -170,14 +170,9 @@ async fn lagging_standbys_do_not_serve_newer_sessions(cluster: &Cluster, client:
     })
     .await;
     let primary = standbys::primary(client, "g1").await;
-    let standbys = standby_owner_dsns(cluster, &primary);
-    for standby in &standbys {
-        sql::rows(standby, "select pg_wal_replay_pause()").await;
-        poll::until("replay to pause", WAIT_TIMEOUT, async || {
-            let state = sql::rows(standby, "select pg_get_wal_replay_pause_state()").await;
-            if state == ["paused"] { Ok(()) } else { Err(format!("{state:?}")) }
-        })
-        .await;
+    let standby_dsns = standbys::owner_dsns(cluster, &primary);
+    for standby in &standby_dsns {
+        standbys::pause_replay(standby).await;
     }
     let token = client.put(&path, &json!({"vector": [1, 2]})).await.expect(200).header(TOKEN_HEADER).to_owned();
     for _ in 0..3 {
@@ -194,7 +189,7 @@ async fn lagging_standbys_do_not_serve_newer_sessions(cluster: &Cluster, client:
         if role == "standby" { Ok(()) } else { Err(role) }
     })
     .await;
-    for standby in &standbys {
+    for standby in &standby_dsns {
         sql::rows(standby, "select pg_wal_replay_resume()").await;
     }
     poll::until("a standby to serve the session again", WAIT_TIMEOUT, async || {
@@ -295,14 +290,4 @@ async fn wait_for_session_searches(sessions: &SessionProgress, per_session: usiz
         }
     })
     .await;
-}
-
-/// Returns an owner DSN for each standby. Standbys are physical copies, so the primary's password
-/// applies.
-fn standby_owner_dsns(cluster: &Cluster, primary: &str) -> Vec<String> {
-    let workers = cluster.layout().workers;
-    let owner = workers.iter().find(|worker| worker.name == primary).unwrap().owner_dsn();
-    let (user, _) = owner.split_once('@').unwrap();
-    let dsn_for = |dsn: &str| format!("{user}@{}", dsn.split_once('@').unwrap().1);
-    workers.iter().filter(|worker| worker.name != primary).map(|worker| dsn_for(&worker.dsn)).collect()
 }

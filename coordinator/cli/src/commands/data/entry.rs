@@ -9,6 +9,7 @@ use atoll_client::{Client, Method, path};
 use atoll_proto::api::entry::{
     Entry, EntryBody, EntryId, EntryList, GetEntriesRequest, IncludeField, Metadata, WriteResponse, WriteStatus,
 };
+use atoll_proto::api::search::Consistency;
 use atoll_proto::types::exact_number::{self, INEXACT_NUMBER};
 use atoll_proto::types::json::PlainJson;
 use atoll_proto::types::limits;
@@ -189,7 +190,9 @@ fn report_write(response: &WriteResponse, output: &CliOutput) -> Result<(), Comm
 pub(crate) async fn get(args: GetArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     let ids = args.keys.iter().map(|key| EntryId { namespace: args.namespace.clone(), key: key.clone() }).collect();
     let request_path = path::collection(&args.collection.collection, "/entries/get");
-    let response = client.post(&request_path, &GetEntriesRequest { ids, include: args.include }).await?;
+    let request =
+        GetEntriesRequest { ids, include: args.include, consistency: Consistency::Primary, max_staleness_ms: None };
+    let response = client.post(&request_path, &request).await?;
     let list: EntryList = response.json()?;
 
     if output.json {

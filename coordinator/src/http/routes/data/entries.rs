@@ -4,16 +4,18 @@ use crate::http::extract::json::{Json, JsonBody};
 use crate::http::extract::request_options::{EntryWriteOptions, RequestOptions, if_none_match_contains};
 use crate::http::extract::session_token;
 use crate::http::extract::uri::{EntryPath, PathParams, QueryParams};
-use crate::http::problem::ApiResult;
+use crate::http::problem::{ApiError, ApiResult};
 use crate::http::response_body::read_response;
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::write::WriteOptions;
+use atoll_core::consistency::SessionToken;
 use atoll_proto::api::entry::{
     CountEntriesRequest, CountResponse, DeleteEntriesRequest, DeleteResponse, Entry, EntryBody, EntryId, EntryList,
     EntryPage, EntryPatch, GetEntriesRequest, IncludeField, ListEntriesRequest, WriteBatchRequest, WriteResponse,
     WriteResult, WriteStatus,
 };
+use atoll_proto::api::search::Consistency;
 use atoll_proto::api::update::{UpdateEntriesRequest, UpdateResponse};
 use atoll_proto::{CollectionName, ETag, EntryKey, Namespace};
 use axum::extract::State;
@@ -84,29 +86,45 @@ pub(crate) async fn patch(
     Ok(single_write_response(&app, id, written, &options, started))
 }
 
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct GetQuery {
+    /// Controls whether standbys may serve the request. Defaults to `primary`.
+    #[param(inline)]
+    consistency: Option<Consistency>,
+    /// With `eventual` consistency, the maximum staleness in milliseconds. Defaults to 10,000.
+    max_staleness_ms: Option<u32>,
+}
+
 /// Read one entry.
 #[utoipa::path(get, path = "/v1/collections/{c}/namespaces/{ns}/entries/{key}", tag = "entries",
-    params(("c" = CollectionName, Path), ("ns" = Namespace, Path), ("key" = EntryKey, Path)),
+    params(("c" = CollectionName, Path), ("ns" = Namespace, Path), ("key" = EntryKey, Path), GetQuery),
     responses((status = 200, description = "The entry", body = Entry),
         (status = 304, description = "The ETag matches If-None-Match")))]
 pub(crate) async fn get_one(
     State(app): State<AppState>,
     EntryPath { collection, id }: EntryPath,
+    QueryParams(GetQuery { consistency, max_staleness_ms }): QueryParams<GetQuery>,
     options: RequestOptions,
     headers: HeaderMap,
 ) -> ApiResult<Response> {
     let include = vec![IncludeField::Value, IncludeField::Metadata, IncludeField::Tags, IncludeField::Vector];
-    let request = GetEntriesRequest { ids: vec![id], include };
-    let found = app.reader.get(&collection, &request, &options.into_read_options()).await?;
-    let Some(entry) = found.into_iter().next() else { return Err(RequestError::EntryNotFound.into()) };
+    let consistency = consistency.unwrap_or_default();
+    let request = GetEntriesRequest { ids: vec![id], include, consistency, max_staleness_ms };
+    let read = app.reader.get(&collection, &request, &options.into_read_options()).await?;
+
+    // The session has also observed an absence, so a later read must not return the deleted entry.
+    let Some(entry) = read.value.into_iter().next() else {
+        return Ok(with_token(&read.session, ApiError::from(RequestError::EntryNotFound)));
+    };
 
     let etag = etag_header(entry.etag);
     if etag.to_str().is_ok_and(|etag| if_none_match_contains(&headers, etag)) {
-        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
+        return Ok(with_token(&read.session, (StatusCode::NOT_MODIFIED, [(header::ETAG, etag)])));
     }
 
     let response = read_response(entry).await?;
-    Ok(([(header::ETAG, etag)], response).into_response())
+    Ok(with_token(&read.session, ([(header::ETAG, etag)], response)))
 }
 
 /// Delete one entry.
@@ -135,8 +153,9 @@ pub(crate) async fn get_many(
     options: RequestOptions,
     body: JsonBody<GetEntriesRequest>,
 ) -> ApiResult<Response> {
-    let entries = app.reader.get(&collection, &body.value, &options.into_read_options()).await?;
-    read_response(EntryList { entries }).await
+    let read = app.reader.get(&collection, &body.value, &options.into_read_options()).await?;
+    let response = read_response(EntryList { entries: read.value }).await?;
+    Ok(with_token(&read.session, response))
 }
 
 /// Update the metadata and tags of a namespace's entries that match a filter.
@@ -197,8 +216,9 @@ pub(crate) async fn list(
     options: RequestOptions,
     body: JsonBody<ListEntriesRequest>,
 ) -> ApiResult<Response> {
-    let page: EntryPage = app.reader.list(&collection, &body.value, &options.into_read_options()).await?;
-    read_response(page).await
+    let read = app.reader.list(&collection, &body.value, &options.into_read_options()).await?;
+    let response = read_response(read.value).await?;
+    Ok(with_token(&read.session, response))
 }
 
 /// Count the entries of some namespaces, or of the collection.
@@ -210,16 +230,20 @@ pub(crate) async fn count(
     PathParams(collection): PathParams<CollectionName>,
     options: RequestOptions,
     body: JsonBody<CountEntriesRequest>,
-) -> ApiResult<Json<CountResponse>> {
-    let count = app.reader.count(&collection, &body.value, &options.into_read_options()).await?;
-    Ok(Json(CountResponse { count }))
+) -> ApiResult<Response> {
+    let read = app.reader.count(&collection, &body.value, &options.into_read_options()).await?;
+    Ok(with_token(&read.session, Json(CountResponse { count: read.value })))
 }
 
 /// Adds the updated session token to a write's response. Reads that send this token observe the
 /// write.
 pub(crate) fn with_session_token(options: &WriteOptions, body: impl IntoResponse) -> Response {
+    with_token(&options.session.token(), body)
+}
+
+fn with_token(session: &SessionToken, body: impl IntoResponse) -> Response {
     let mut response = body.into_response();
-    session_token::set_if_absent(&mut response, &options.session.token());
+    session_token::set_if_absent(&mut response, session);
     response
 }
 
