@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import closing
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, cast
 
 import httpx
 
@@ -132,8 +132,9 @@ class AsyncClient(_Driver):
         timeout: float | None = None,
         retries: int = 5,
         ca_file: str | None = None,
+        durability: Literal["quorum", "local"] | None = None,
     ) -> None:
-        session = Session(url, api_key, timeout, retries, ca_file)
+        session = Session(url, api_key, timeout, retries, ca_file, durability)
         self._operations = CatalogOperations(session)
         self._pools = AsyncPools(session)
 

@@ -75,6 +75,7 @@ class Session:
         timeout: float | None,
         retries: int,
         ca_file: str | None,
+        durability: str | None,
     ) -> None:
         if url is None:
             url = os.environ.get("ATOLL_URL") or DEFAULT_URL
@@ -96,6 +97,8 @@ class Session:
             headers["Authorization"] = f"Bearer {api_key}"
         if timeout is not None:
             headers["X-Timeout-Ms"] = str(round(timeout * 1000))
+        if durability is not None:
+            headers["X-Durability"] = durability
         self._headers = headers
         self._read_timeout_seconds = (timeout or MAX_DEADLINE_SECONDS) + DEADLINE_MARGIN_SECONDS
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar, cast
 
 import httpx
 
@@ -118,7 +118,8 @@ class Client(_Driver):
 
     `url` is one or more coordinators, as a list or separated by commas. `url`, `api_key` and
     `ca_file` default to `ATOLL_URL`, `ATOLL_KEY` and `ATOLL_CA_FILE`. `timeout` is each attempt's
-    deadline in seconds, at most 60, and defaults to the server's.
+    deadline in seconds, at most 60, and defaults to the server's. `durability` overrides the
+    collections' setting for this client's writes.
     """
 
     _operations: CatalogOperations
@@ -131,8 +132,9 @@ class Client(_Driver):
         timeout: float | None = None,
         retries: int = 5,
         ca_file: str | None = None,
+        durability: Literal["quorum", "local"] | None = None,
     ) -> None:
-        session = Session(url, api_key, timeout, retries, ca_file)
+        session = Session(url, api_key, timeout, retries, ca_file, durability)
         self._operations = CatalogOperations(session)
         self._pools = SyncPools(session)
 

@@ -33,6 +33,7 @@ fn collection_scope(version: u64) -> CollectionScope {
         name: collection.name.clone(),
         collection: collection.into(),
         grant: NamespaceGrant::unrestricted(),
+        requested_durability: None,
     }
 }
 

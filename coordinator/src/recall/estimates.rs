@@ -126,7 +126,13 @@ mod tests {
     fn resolve_scope(catalog: &Catalog) -> CollectionScope {
         let routing = Arc::new(RoutingTable::new(Arc::new(catalog.clone()), None));
         let collection = Arc::new(routing.catalog.collections.values().next().unwrap().clone());
-        CollectionScope { routing, name: collection.name.clone(), collection, grant: NamespaceGrant::unrestricted() }
+        CollectionScope {
+            routing,
+            name: collection.name.clone(),
+            collection,
+            grant: NamespaceGrant::unrestricted(),
+            requested_durability: None,
+        }
     }
 
     #[tokio::test(start_paused = true)]

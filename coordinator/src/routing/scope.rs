@@ -20,7 +20,9 @@ use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::api::moves::MAX_WRITE_PAUSE_MS_RANGE;
 use atoll_proto::api::problem::ShardFailure;
-use atoll_proto::{CatalogVersion, CollectionId, CollectionName, Distribution, GroupId, Namespace, ShardId};
+use atoll_proto::{
+    CatalogVersion, CollectionId, CollectionName, Distribution, Durability, GroupId, Namespace, ShardId,
+};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,6 +71,8 @@ pub struct CollectionScope {
     pub collection: Arc<Collection>,
     /// The namespaces that the request may access.
     pub grant: NamespaceGrant,
+    /// The durability that a write has requested in place of the collection's.
+    pub requested_durability: Option<Durability>,
 }
 
 /// A collection's table in one shard, and the connection pool through which to query it.
@@ -78,6 +82,8 @@ pub struct ShardTarget {
     pub table: ShardTable,
     /// The pool of the worker to query: the primary, or a standby for some reads.
     pub pool: Arc<WorkerPool>,
+    /// Already applied to the settings of `table`. A retry at another location applies it again.
+    requested_durability: Option<Durability>,
 }
 
 impl CollectionScope {
@@ -104,11 +110,28 @@ impl CollectionScope {
 
         match collection.state {
             CollectionState::Active => {
-                Ok(Self { routing, name: collection.name.clone(), collection, grant: grant.clone() })
+                let name = collection.name.clone();
+                Ok(Self { routing, name, collection, grant: grant.clone(), requested_durability: None })
             }
             CollectionState::Creating => Err(RequestError::CollectionNotReady(name.clone())),
             CollectionState::Dropping => Err(RequestError::CollectionNotFound(name.clone())),
         }
+    }
+
+    /// Makes this scope's writes commit with `requested` durability, if it is set.
+    ///
+    /// # Errors
+    /// Fails if the collection is `ephemeral`, because no commit makes an unlogged table durable.
+    pub fn with_durability(self, requested: Option<Durability>) -> Result<Self, RequestError> {
+        debug_assert!(requested != Some(Durability::Ephemeral), "only a collection can be ephemeral");
+
+        if requested.is_some() && self.collection.settings.durability == Durability::Ephemeral {
+            let detail = "the collection is ephemeral, so no write to it is durable; omit X-Durability, or change the \
+                          collection's durability";
+            return Err(RequestError::invalid("", detail));
+        }
+
+        Ok(Self { requested_durability: requested, ..self })
     }
 
     /// Resolves the same collection against the latest routing table.
@@ -121,7 +144,7 @@ impl CollectionScope {
             return Err(RequestError::CollectionNotFound(self.name.clone()));
         }
 
-        Ok(current)
+        Ok(Self { requested_durability: self.requested_durability, ..current })
     }
 
     /// Checks that the request's grant covers `access`. The result does not reveal whether the
@@ -212,11 +235,15 @@ impl CollectionScope {
 
     /// Returns the collection's table on the primary of `route`.
     pub fn shard_target(&self, workers: &WorkerPools, route: &ShardRoute) -> ShardTarget {
-        ShardTarget {
-            route: route.clone(),
-            table: ShardTable::new(route, &self.name, &self.collection.settings),
-            pool: workers.pool(&route.primary),
+        let requested_durability = self.requested_durability;
+        let mut table = ShardTable::new(route, &self.name, &self.collection.settings);
+
+        // The collection may have become ephemeral since the request began.
+        if let Some(durability) = requested_durability.filter(|_| table.settings.durability != Durability::Ephemeral) {
+            table.settings.durability = durability;
         }
+
+        ShardTarget { route: route.clone(), table, pool: workers.pool(&route.primary), requested_durability }
     }
 }
 
@@ -255,6 +282,7 @@ impl ShardTarget {
         // The original route was authorized, and the new one leads to the same rows.
         let latest =
             CollectionScope::resolve(routing_watch, self.table.collection(), &NamespaceGrant::unrestricted()).ok()?;
+        let latest = CollectionScope { requested_durability: self.requested_durability, ..latest };
 
         // The collection was dropped, and its name is now an alias of another.
         if latest.name != *self.table.collection() {
@@ -475,15 +503,34 @@ mod tests {
         Arc::new(RoutingTable::new(Arc::new(catalog), None))
     }
 
-    #[tokio::test]
-    async fn refresh_fails_if_immutable_settings_changed() {
-        let workers = WorkerPools::new(PoolSettings {
+    fn worker_pools() -> WorkerPools {
+        WorkerPools::new(PoolSettings {
             password: "".into(),
             tls: PostgresTls::off(),
             pool_size: 2,
             max_waiters: 1,
             statement_timeout: Duration::from_secs(1),
-        });
+        })
+    }
+
+    #[tokio::test]
+    async fn retries_keep_the_requested_durability() {
+        let workers = worker_pools();
+        let (_sender, routing_watch) = watch::channel(routing_table((Distribution::Hash, None)));
+        let name = routing_watch.borrow().catalog.collections.values().next().unwrap().name.clone();
+        let scope = CollectionScope::resolve(&routing_watch, &name, &NamespaceGrant::unrestricted()).unwrap();
+
+        let scope = scope.with_durability(Some(Durability::Local)).unwrap().refresh(&routing_watch).unwrap();
+        let target = scope.shard_target(&workers, scope.route(&"a".parse().unwrap(), "key").unwrap());
+        let target = target.refresh(&routing_watch, &workers).unwrap();
+
+        assert_eq!(scope.collection.settings.durability, Durability::Quorum);
+        assert_eq!(target.table.settings.durability, Durability::Local);
+    }
+
+    #[tokio::test]
+    async fn refresh_fails_if_immutable_settings_changed() {
+        let workers = worker_pools();
         let hash = (Distribution::Hash, Some(3));
         let reference = (Distribution::Reference, Some(3));
         for (before, after) in [(hash, reference), (reference, hash), (hash, (Distribution::Hash, None))] {

@@ -40,7 +40,7 @@ impl Writer {
         options: &mut WriteOptions,
     ) -> Result<WriteResponse, RequestError> {
         let started = Instant::now();
-        let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let mut scope = self.resolve(collection, options)?;
         scope.authorize_namespaces(batch.entries.iter().map(|entry| &entry.namespace))?;
         validate_batch(&batch, &scope)?;
 

@@ -40,7 +40,7 @@ impl Writer {
         resume_after: Option<&str>,
         options: &WriteOptions,
     ) -> Result<u64, RequestError> {
-        let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let mut scope = self.resolve(collection, options)?;
         let namespaces = request.ids.iter().flatten().map(|id| &id.namespace).chain(&request.namespace);
         scope.authorize_namespaces(namespaces)?;
 
@@ -94,7 +94,7 @@ impl Writer {
         namespace: &Namespace,
         options: &WriteOptions,
     ) -> Result<u64, RequestError> {
-        let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let scope = self.resolve(collection, options)?;
         scope.authorize_namespaces(std::iter::once(namespace))?;
 
         BatchedDelete::new(self, &scope, namespace, None, options).run().await

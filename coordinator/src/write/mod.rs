@@ -65,6 +65,7 @@ use crate::routing::failover_retry::FailoverWaiter;
 use crate::routing::scope::{CollectionScope, RoutingWatch};
 use atoll_fairness::SharedQuota;
 use atoll_postgres::pool::{TCP_USER_TIMEOUT, WorkerPools};
+use atoll_proto::CollectionName;
 use atoll_proto::types::limits;
 use atoll_raft::CatalogNode;
 use capacity::{CapacityChecker, have_committed};
@@ -136,6 +137,11 @@ impl Writer {
     /// Returns the writer of reference collections, which also repairs and compares their copies.
     pub fn references(&self) -> &ReferenceWriter {
         &self.references
+    }
+
+    /// Returns the collection as this write sees it.
+    fn resolve(&self, collection: &CollectionName, options: &WriteOptions) -> Result<CollectionScope, RequestError> {
+        CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?.with_durability(options.durability)
     }
 
     /// Calls [`fill_vectors`] for a request with a deadline. Embedding can take much longer

@@ -6,7 +6,7 @@ use atoll_core::routing::grants::NamespaceGrant;
 use atoll_core::routing::outcome_record::Unit;
 use atoll_core::routing::retry::WriteKind;
 use atoll_postgres::sql::idempotency::{IdempotentPart, IdempotentRequest};
-use atoll_proto::{CatalogVersion, GroupId};
+use atoll_proto::{CatalogVersion, Durability, GroupId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -19,6 +19,8 @@ pub struct WriteOptions {
     /// False if `deadline` is the default, which is extended by the time spent embedding text.
     pub has_client_deadline: bool,
     pub session: WriteSession,
+    /// Overrides the collection's durability. Never `Ephemeral`.
+    pub durability: Option<Durability>,
     /// The namespaces that the request may write.
     pub grant: NamespaceGrant,
     /// Only a limited number of requests may wait for a shard move's cutover or for a failover.

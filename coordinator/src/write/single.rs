@@ -236,7 +236,7 @@ impl Writer {
         id: &EntryId,
         options: &WriteOptions,
     ) -> Result<CollectionScope, RequestError> {
-        let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let scope = self.resolve(collection, options)?;
         scope.authorize_namespaces(std::iter::once(&id.namespace))?;
         Ok(scope)
     }

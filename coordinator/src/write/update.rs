@@ -6,7 +6,7 @@ use super::single::merge_patch;
 use super::validate::{self, EntryFields};
 use super::{WriteOptions, Writer};
 use crate::routing::error::RequestError;
-use crate::routing::scope::{CollectionScope, ShardTarget};
+use crate::routing::scope::ShardTarget;
 use atoll_core::filter;
 use atoll_core::routing::grants::AccessScope;
 use atoll_core::routing::outcome_record::Unit;
@@ -33,7 +33,7 @@ impl Writer {
         options: &WriteOptions,
     ) -> Result<u64, RequestError> {
         let UpdateEntriesRequest { namespace, filter, patch } = request;
-        let mut scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
+        let mut scope = self.resolve(collection, options)?;
         scope.authorize_namespaces(std::iter::once(namespace))?;
 
         let collection = scope.collection.clone();

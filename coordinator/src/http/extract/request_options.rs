@@ -1,5 +1,5 @@
 //! Extracts the per-request options from the headers: deadline, session, namespace grant,
-//! idempotency key and preconditions.
+//! durability, idempotency key and preconditions.
 
 use crate::auth::ApiCaller;
 use crate::http::problem::{ApiError, ApiResult};
@@ -9,9 +9,9 @@ use crate::write::{Precondition, WriteOptions, WriteSession};
 use atoll_core::consistency::SessionToken;
 use atoll_core::routing::grants::NamespaceGrant;
 use atoll_postgres::sql::idempotency::{FINGERPRINT_BYTES, IdempotentRequest};
-use atoll_proto::ETag;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::types::limits;
+use atoll_proto::{Durability, ETag};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap, Method, header};
@@ -32,6 +32,7 @@ pub(crate) struct RequestOptions {
     pub(crate) session: SessionToken,
     /// The namespaces that the caller may access.
     pub(crate) grant: NamespaceGrant,
+    durability: Option<Durability>,
     /// The idempotency key, method, path and precondition headers, or `None` if the request has no
     /// `Idempotency-Key`.
     idempotency: Option<[String; 4]>,
@@ -71,11 +72,12 @@ impl RequestOptions {
 
         let session = session(&parts.extensions);
         let grant = caller(&parts.extensions)?.grant.clone();
+        let durability = requested_durability(&parts.headers)?;
         let idempotency = idempotency_key(&parts.headers)?.map(|key| {
             [key, parts.method.to_string(), parts.uri.path().to_owned(), precondition_headers(&parts.headers)]
         });
 
-        Ok(Self { deadline, client_deadline, session, grant, idempotency })
+        Ok(Self { deadline, client_deadline, session, grant, durability, idempotency })
     }
 
     /// Returns the options for a part of the request that starts now, and gets the whole default deadline.
@@ -95,6 +97,7 @@ impl RequestOptions {
             deadline: self.deadline,
             has_client_deadline: self.client_deadline.is_some(),
             session: WriteSession::new(self.session),
+            durability: self.durability,
             grant: self.grant,
             wait_permit: Default::default(),
         }
@@ -176,6 +179,16 @@ pub(crate) fn client_timeout(headers: &HeaderMap, app: &AppState) -> ApiResult<O
 /// Returns the timeout for requests without `X-Timeout-Ms`.
 pub(crate) fn default_timeout(app: &AppState) -> Duration {
     Duration::from_millis(app.limits.deadline_ms)
+}
+
+/// Parses `X-Durability`. Returns `None` if the header is absent.
+pub(crate) fn requested_durability(headers: &HeaderMap) -> ApiResult<Option<Durability>> {
+    match header_text(headers, "x-durability")? {
+        None => Ok(None),
+        Some("quorum") => Ok(Some(Durability::Quorum)),
+        Some("local") => Ok(Some(Durability::Local)),
+        Some(_) => Err(Problem::invalid("", "X-Durability must be quorum or local").into()),
+    }
 }
 
 fn idempotency_key(headers: &HeaderMap) -> ApiResult<Option<String>> {
@@ -264,6 +277,7 @@ mod tests {
                 client_deadline: None,
                 session: SessionToken::default(),
                 grant: NamespaceGrant::unrestricted(),
+                durability: None,
                 idempotency: Some(["k".to_owned(), "PUT".to_owned(), "/".to_owned(), precondition_headers(&headers)]),
             };
             options.idempotent_request(b"{}").unwrap().fingerprint

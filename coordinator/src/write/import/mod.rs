@@ -36,7 +36,6 @@ use crate::routing::failover_retry::WaitPermit;
 use crate::routing::json_input;
 use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
 use atoll_core::consistency::SessionToken;
-use atoll_core::routing::grants::NamespaceGrant;
 use atoll_core::routing::retry::WriteKind;
 use atoll_fairness::ImportThrottle;
 use atoll_fairness::memory::{LARGE_REQUEST_BYTES, Reservation, outside_worker_thread};
@@ -44,7 +43,6 @@ use atoll_postgres::pool::ShardError;
 use atoll_postgres::sql::copy;
 use atoll_postgres::sql::idempotency::IdempotentOutcome;
 use atoll_postgres::sql::write::WriteRow;
-use atoll_proto::CollectionName;
 use atoll_proto::api::entry::{EntryId, ImportFailure};
 use atoll_proto::api::problem::Problem;
 use atoll_proto::types::limits::MAX_IMPORT_LINE_BYTES;
@@ -124,9 +122,8 @@ impl Importer {
     /// was committed.
     pub async fn import<E: std::error::Error + Send + Sync + 'static>(
         &self,
-        collection: &CollectionName,
+        scope: &CollectionScope,
         session: SessionToken,
-        grant: &NamespaceGrant,
         format: ImportFormat,
         body: impl Stream<Item = Result<Bytes, E>> + Send,
         mut on_progress: impl FnMut(&ImportState) + Send,
@@ -134,10 +131,7 @@ impl Importer {
         let mut state = ImportState::default();
         let session = WriteSession::new(session);
 
-        let result = match CollectionScope::resolve(&self.routing_watch, collection, grant) {
-            Ok(scope) => self.import_lines(&scope, &session, format, body, &mut state, &mut on_progress).await,
-            Err(error) => Err(error),
-        };
+        let result = self.import_lines(scope, &session, format, body, &mut state, &mut on_progress).await;
 
         state.session = session.token();
         (state, result)

@@ -12,8 +12,13 @@ fn restore_accepts_metadata_that_grew_in_storage() {
     collection.settings.dimensions = None;
     let routing = Arc::new(RoutingTable::new(Arc::new(catalog), None));
     let name = collection.name.clone();
-    let scope =
-        CollectionScope { routing, name, collection: Arc::new(collection), grant: NamespaceGrant::unrestricted() };
+    let scope = CollectionScope {
+        routing,
+        name,
+        collection: Arc::new(collection),
+        grant: NamespaceGrant::unrestricted(),
+        requested_durability: None,
+    };
     let entry = |number: &str| {
         let numbers = [number].repeat(10_000).join(",");
         format!(r#"{{"namespace":"n","key":"k","metadata":{{"a":[{numbers}]}}}}"#)

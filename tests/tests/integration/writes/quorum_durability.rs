@@ -49,6 +49,7 @@ async fn quorum_write_is_not_acknowledged_without_standby() {
     send_within_deadline(idempotent_write()).await.expect_problem(504, "write-outcome-unknown");
     cancelled_commit_has_unknown_outcome(&client, &owner_dsn).await;
     lower_durability_does_not_wait(&client).await;
+    header_overrides_durability(&client).await;
     // The agent's own commits do not wait for standbys either.
     client.put("/v1/collections/later", &json!({"dimensions": null, "durability": "local"})).await.expect(201);
     client.wait_until_active("later").await;
@@ -107,6 +108,8 @@ async fn quorum_write_is_rejected_when_all_standbys_are_down() {
     put("careful", "refused").header("Idempotency-Key", "k").send().await.expect_problem(503, "not-enough-replicas");
     client.get(&entry_path("careful", "n", "refused")).await.expect_problem(404, "entry-not-found");
     put("quick", "k").send().await.expect(201);
+    put("quick", "k").header("X-Durability", "quorum").send().await.expect_problem(503, "not-enough-replicas");
+    put("careful", "k").header("X-Durability", "local").send().await.expect(201);
 
     for standby in &standbys {
         cluster.start_member(&standby.name);
@@ -115,6 +118,41 @@ async fn quorum_write_is_rejected_when_all_standbys_are_down() {
     put("careful", "refused").send().await.expect(201);
     let expected_logs = [r#""code":"not-enough-replicas""#];
     cluster.finish(&[&expected_logs[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
+}
+
+/// Checks that `X-Durability` decides whether each kind of write waits for the missing standby.
+async fn header_overrides_durability(client: &TestClient) {
+    let entry = json!({"namespace": "own", "key": "k"});
+    let filter = json!({"must": [{"field": "key", "eq": "k"}]});
+    let writes = [
+        (Method::PUT, "namespaces/own/entries/k", json!({"value": "x"})),
+        (Method::PATCH, "namespaces/own/entries/k", json!({"value": "y"})),
+        (Method::POST, "entries/update", json!({"namespace": "own", "filter": filter, "patch": {"tags": ["t"]}})),
+        (Method::DELETE, "namespaces/own/entries/k", Value::Null),
+        (Method::POST, "entries", json!({"entries": [entry]})),
+        (Method::POST, "entries/delete", json!({"ids": [entry]})),
+        (Method::DELETE, "namespaces/own", Value::Null),
+    ];
+
+    for (method, path, body) in writes {
+        let request = |collection: &str, durability: &str| {
+            let request = client.request(method.clone(), &format!("/v1/collections/{collection}/{path}"));
+            request.json(&body).header("X-Durability", durability)
+        };
+
+        let local = request("careful", "local").send().await;
+        assert!(matches!(local.status, 200 | 201), "{method} {path}: {}", local.text());
+
+        let quorum = request("quick", "quorum").header("X-Timeout-Ms", WRITE_TIMEOUT.as_millis().to_string());
+        quorum.send().await.expect_problem(504, "write-outcome-unknown");
+
+        request("scratch", "local").send().await.expect_problem(422, "validation-failed");
+        request("careful", "ephemeral").send().await.expect_problem(422, "validation-failed");
+    }
+
+    let import = client.request(Method::POST, "/v1/collections/careful/import").header("X-Durability", "local");
+    let summary = import.body("application/x-ndjson", entry.to_string()).send().await.expect(200).text();
+    assert!(summary.contains(r#""done":true,"written":1"#), "{summary}");
 }
 
 /// Checks that every kind of write to a `quorum` collection times out with an unknown outcome, even

@@ -3,7 +3,7 @@
 
 use crate::auth::ApiCaller;
 use crate::http::extract::json::media_type;
-use crate::http::extract::request_options::{caller, reject_preconditions, session};
+use crate::http::extract::request_options::{caller, reject_preconditions, requested_durability, session};
 use crate::http::extract::uri::{PathParams, QueryParams};
 use crate::http::ndjson::{NdjsonSendError, NdjsonSender, ndjson_channel};
 use crate::http::problem::ApiResult;
@@ -70,11 +70,12 @@ pub(super) fn start_import(
     reject_preconditions(headers)?;
 
     let caller = caller(extensions)?.clone();
-    CollectionScope::resolve(&app.node.watch_routing(), &collection, &caller.grant)?;
+    let scope = CollectionScope::resolve(&app.node.watch_routing(), &collection, &caller.grant)?;
+    let scope = scope.with_durability(requested_durability(headers)?)?;
     let permit = app.admission.stream_permit()?;
 
     let (sender, response) = ndjson_channel(idle_timeout(&app), OverBudget::Overdraw);
-    let import = ImportTask { app, collection, session: session(extensions), caller, source, permit };
+    let import = ImportTask { app, scope, session: session(extensions), caller, source, permit };
     tokio::spawn(traces::inherit(atoll_fairness::inherit(import.run(body, sender))).instrument(Span::current()));
     Ok(response)
 }
@@ -82,7 +83,7 @@ pub(super) fn start_import(
 /// A running import or restore.
 struct ImportTask {
     app: AppState,
-    collection: CollectionName,
+    scope: CollectionScope,
     session: SessionToken,
     caller: ApiCaller,
     source: ImportFormat,
@@ -91,7 +92,7 @@ struct ImportTask {
 
 impl ImportTask {
     async fn run(self, body: Body, sender: NdjsonSender) {
-        let Self { app, collection, session, caller, source, permit } = self;
+        let Self { app, scope, session, caller, source, permit } = self;
         let max_idle = idle_timeout(&app);
 
         // Set if the coordinator stops reading the body. It replaces the generic I/O error that the
@@ -123,8 +124,7 @@ impl ImportTask {
                 sender.try_send(&progress_report(state, false));
             }
         };
-        let (state, result) =
-            Box::pin(app.importer.import(&collection, session, &caller.grant, source, pin!(body), progress)).await;
+        let (state, result) = Box::pin(app.importer.import(&scope, session, source, pin!(body), progress)).await;
         let result = match abort_reason.into_inner() {
             Some(reason) => Err(reason),
             None => result,
