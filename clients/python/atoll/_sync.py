@@ -96,6 +96,7 @@ class Collection(_Driver):
     put = _method(CollectionOperations.put)
     patch = _method(CollectionOperations.patch)
     upsert = _method(CollectionOperations.upsert)
+    append = _method(CollectionOperations.append)
     update_where = _method(CollectionOperations.update_where)
     delete = _method(CollectionOperations.delete)
     delete_many = _method(CollectionOperations.delete_many)

@@ -148,6 +148,31 @@ class CollectionOperations(ReadOperations):
         failure.result = result
         raise failure from stop_error
 
+    def append(
+        self,
+        namespace: str,
+        entries: Iterable[NewEntry | Mapping[str, Any]],
+        *,
+        idempotency_key: str | None = None,
+    ) -> Operation[list[str]]:
+        """Creates up to 1,000 entries with generated, time-ordered keys, and returns those keys.
+
+        The entries have no `key` or `namespace`. Raises `BatchError` if only some fail.
+        """
+        request = {"namespace": namespace, "entries": [wire.encode_entry(e) for e in entries]}
+        body = yield from self._session.request(
+            "POST", self._path("entries", "append"), request, write_key=key_or_new(idempotency_key)
+        )
+        results = [wire.decode(WriteResult, item) for item in body["results"]]
+        failed = [item for item in results if item.error]
+        if not failed:
+            return [item.key for item in results]
+        failure = BatchError(
+            f"{len(failed)} of {len(results)} entries failed. First: {failed[0].error}"
+        )
+        failure.result = BatchResult(len(results) - len(failed), results)
+        raise failure
+
     def update_where(
         self,
         namespace: str,

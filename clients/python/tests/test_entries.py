@@ -192,3 +192,11 @@ def test_reads_take_a_consistency_level(notes: Collection, namespace: str) -> No
     assert len(list(notes.list_entries(namespace=namespace, consistency="eventual"))) == 3
     with pytest.raises(atoll.AtollError, match="max_staleness_ms"):
         notes.get(namespace, "n0", max_staleness_ms=5000)
+
+
+def test_append_returns_ascending_keys_once(notes: Collection, namespace: str) -> None:
+    entries = [{"value": str(number), "vector": np.array([1, 0, number])} for number in range(3)]
+    keys = notes.append(namespace, entries, idempotency_key=namespace)
+    assert notes.append(namespace, entries, idempotency_key=namespace) == keys
+    stored = [(entry.key, entry.value) for entry in notes.list_entries(namespace=namespace)]
+    assert stored == list(zip(keys, "012", strict=True))

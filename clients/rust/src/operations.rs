@@ -8,7 +8,8 @@ use atoll_proto::api::collection::{
     AliasInfo, AliasList, CollectionInfo, CollectionList, DropCollectionResponse, PutAliasRequest,
 };
 use atoll_proto::api::entry::{
-    DeleteResponse, Entry, EntryBody, EntryList, GetEntriesRequest, WriteBatchRequest, WriteResponse,
+    AppendEntriesRequest, DeleteResponse, Entry, EntryBody, EntryList, GetEntriesRequest, WriteBatchRequest,
+    WriteResponse,
 };
 use atoll_proto::api::moves::{CompactRequest, MoveInfo, NewShardRequest, SpreadRequest};
 use atoll_proto::api::problem::ProblemCode;
@@ -173,6 +174,20 @@ impl Client {
         batch: &WriteBatchRequest,
     ) -> Result<WriteResponse, Error> {
         self.post(&path::collection(collection, "/entries"), batch).await?.json()
+    }
+
+    /// Creates entries with generated, time-ordered keys.
+    ///
+    /// # Errors
+    ///
+    /// A partial failure is not an error: check [`WriteResponse::failed`]. Repeating the call after an
+    /// unknown outcome can create duplicates.
+    pub async fn append(
+        &self,
+        collection: &CollectionName,
+        request: &AppendEntriesRequest,
+    ) -> Result<WriteResponse, Error> {
+        self.post(&path::collection(collection, "/entries/append"), request).await?.json()
     }
 
     /// Patches the metadata and tags of the entries that match a filter, atomically per shard.

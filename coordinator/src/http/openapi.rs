@@ -36,6 +36,7 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(aliases::list))
         .routes(routes!(aliases::show, aliases::put, aliases::delete))
         .routes(routes!(entries::write))
+        .routes(routes!(entries::append))
         .routes(routes!(entries::get_one, entries::put, entries::patch, entries::delete_one))
         .routes(routes!(entries::get_many))
         .routes(routes!(entries::update_many))

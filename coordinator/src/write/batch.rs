@@ -155,7 +155,7 @@ fn batch_bytes(batch: &WriteBatchRequest, scope: &CollectionScope) -> usize {
     batch.entries.iter().map(bytes).sum()
 }
 
-fn validate_batch(batch: &WriteBatchRequest, scope: &CollectionScope) -> Result<(), RequestError> {
+pub(super) fn validate_batch(batch: &WriteBatchRequest, scope: &CollectionScope) -> Result<(), RequestError> {
     let count = batch.entries.len();
     if count > limits::MAX_BATCH_ENTRIES {
         let detail = format!("expected at most {} entries, got {count}", limits::MAX_BATCH_ENTRIES);

@@ -4,8 +4,8 @@
 //! is no atomicity across shards. The coordinator keeps no log of its writes and resumes none after
 //! a crash: the client retries. The exception to one transaction per part is `delete_all`.
 //!
-//! 1. **Prepare** (`batch`, `single`, `update`, `delete`, `import`). Authorize and validate the
-//!    request, and embed its text. A crash leaves nothing behind.
+//! 1. **Prepare** (`batch`, `append`, `single`, `update`, `delete`, `import`). Authorize and validate
+//!    the request, and embed its text. A crash leaves nothing behind.
 //! 2. **Route** (`parts`). Divide the write into parts. A part is rejected before it is sent if its
 //!    group lacks disk space (`capacity`, except for deletes), or cannot provide `quorum` durability
 //!    (`quorum_check`). An import instead commits and waits for missing standbys.
@@ -36,6 +36,7 @@
 //! - [`ReferenceWriter`] takes the writer lock, and propagates a write to the other copies.
 //! - `ShardWriter` routes the parts and commits them.
 
+mod append;
 mod backpressure;
 mod batch;
 mod capacity;

@@ -15,6 +15,7 @@ crate::types::object::only_objects!(
     EntryBody,
     EntryPatch,
     WriteBatchRequest,
+    AppendEntriesRequest,
     GetEntriesRequest,
     DeleteEntriesRequest,
     ListEntriesRequest,
@@ -71,7 +72,7 @@ pub struct NewEntry {
     pub created_at: Option<String>,
 }
 
-/// Body of `PUT …/entries/{key}`. The namespace and key are taken from the path.
+/// An entry without its ID: the body of `PUT …/entries/{key}`, or an entry to append.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
@@ -162,6 +163,17 @@ pub struct WriteBatchRequest {
     /// Whether to insert, update or both. Defaults to `upsert`.
     #[serde(default)]
     pub mode: WriteMode,
+}
+
+/// Body of `POST …/entries/append`, which creates entries with generated keys.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(remote = "Self", deny_unknown_fields)]
+pub struct AppendEntriesRequest {
+    /// The entries' namespace.
+    pub namespace: Namespace,
+    /// Up to 1,000 entries. Their keys ascend in this order.
+    pub entries: Vec<EntryBody>,
 }
 
 /// The outcome of writing one entry.

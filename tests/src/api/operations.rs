@@ -87,6 +87,7 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("put", "/v1/aliases/{name}", Admin, No, |_| json!({"collection": "nothing"})),
     op("delete", "/v1/aliases/{name}", Admin, No, no_body),
     op("post", "/v1/collections/{c}/entries", Write, One, |ns| json!({"entries": [entry(ns)]})),
+    op("post", "/v1/collections/{c}/entries/append", Write, One, |ns| json!({"namespace": ns, "entries": []})),
     op("put", ENTRY, Write, One, |_| json!({"value": "v", "vector": [1, 0, 0]})),
     op("patch", ENTRY, Write, One, |_| json!({"value": "w"})),
     op("post", "/v1/collections/{c}/entries/update", Write, One, update),

@@ -124,6 +124,17 @@ pub async fn is_recorded(
     .await
 }
 
+/// Stores `value` as the outcome of `part` without writing an entry, or replays the stored value.
+pub async fn record_value(
+    pool: &WorkerPool,
+    table: &ShardTable,
+    part: IdempotentPart<'_>,
+    value: u64,
+    deadline: Instant,
+) -> Result<WriteOutput<IdempotentOutcome<u64>>, ShardError> {
+    run_write(pool, table, &[], PlanMode::Custom, |_| Ok(vec![value]), Some(part), deadline).await
+}
+
 /// Runs write statements in one transaction, and derives the outcome from their rows.
 ///
 /// Without an idempotency key, the transaction is a single pipeline. With a key, it executes at most

@@ -40,7 +40,8 @@ pub(crate) fn required_access(method: &Method, route: Option<&str>, path: &str) 
         | ("GET" | "HEAD", "/{c}/namespaces/{ns}/entries/{key}")
         | ("POST", "/{c}/entries/get" | "/{c}/entries/list" | "/{c}/entries/count")
         | ("POST", "/{c}/search" | "/{c}/search/explain" | "/{c}/search/batch" | "/{c}/recall") => KeyAccess::Read,
-        ("POST", "/{c}/entries" | "/{c}/entries/update" | "/{c}/entries/delete" | "/{c}/import")
+        ("POST", "/{c}/entries" | "/{c}/entries/append" | "/{c}/import")
+        | ("POST", "/{c}/entries/update" | "/{c}/entries/delete")
         | ("PUT" | "PATCH" | "DELETE", "/{c}/namespaces/{ns}/entries/{key}")
         | ("DELETE", "/{c}/namespaces/{ns}") => KeyAccess::Write,
         (_, _) => KeyAccess::Admin,

@@ -1,5 +1,6 @@
 //! Writes: durability, deletes, imports and reference collections.
 
+mod appends;
 mod combined_writes;
 mod crash_durability;
 mod delete_validation;

@@ -11,9 +11,9 @@ use crate::routing::error::RequestError;
 use crate::write::WriteOptions;
 use atoll_core::consistency::SessionToken;
 use atoll_proto::api::entry::{
-    CountEntriesRequest, CountResponse, DeleteEntriesRequest, DeleteResponse, Entry, EntryBody, EntryId, EntryList,
-    EntryPage, EntryPatch, GetEntriesRequest, IncludeField, ListEntriesRequest, WriteBatchRequest, WriteResponse,
-    WriteResult, WriteStatus,
+    AppendEntriesRequest, CountEntriesRequest, CountResponse, DeleteEntriesRequest, DeleteResponse, Entry, EntryBody,
+    EntryId, EntryList, EntryPage, EntryPatch, GetEntriesRequest, IncludeField, ListEntriesRequest, WriteBatchRequest,
+    WriteResponse, WriteResult, WriteStatus,
 };
 use atoll_proto::api::search::Consistency;
 use atoll_proto::api::update::{UpdateEntriesRequest, UpdateResponse};
@@ -42,10 +42,25 @@ pub(crate) async fn write(
 ) -> ApiResult<Response> {
     let mut options = options.into_write_options(&body.raw);
     let result = app.writer.write_batch(&collection, body.value, &mut options).await?;
-    record_write_metrics(&app, &result.results);
+    Ok(batch_response(&app, result, &options))
+}
 
-    let status = if result.failed == 0 { StatusCode::OK } else { StatusCode::MULTI_STATUS };
-    Ok(with_session_token(&options, (status, Json(result))))
+/// Create entries with generated, time-ordered keys.
+///
+/// Each result has its entry's key, a UUIDv7. Send an `Idempotency-Key`, or a retry creates duplicates.
+#[utoipa::path(post, path = "/v1/collections/{c}/entries/append", tag = "entries", params(("c" = CollectionName, Path)),
+    request_body = AppendEntriesRequest,
+    responses((status = 200, description = "All entries were created", body = WriteResponse),
+        (status = 207, description = "Some entries failed", body = WriteResponse)))]
+pub(crate) async fn append(
+    State(app): State<AppState>,
+    PathParams(collection): PathParams<CollectionName>,
+    options: RequestOptions,
+    body: JsonBody<AppendEntriesRequest>,
+) -> ApiResult<Response> {
+    let mut options = options.into_write_options(&body.raw);
+    let result = app.writer.append(&collection, body.value, &mut options).await?;
+    Ok(batch_response(&app, result, &options))
 }
 
 /// Write one entry.
@@ -245,6 +260,13 @@ fn with_token(session: &SessionToken, body: impl IntoResponse) -> Response {
     let mut response = body.into_response();
     session_token::set_if_absent(&mut response, session);
     response
+}
+
+fn batch_response(app: &AppState, result: WriteResponse, options: &WriteOptions) -> Response {
+    record_write_metrics(app, &result.results);
+
+    let status = if result.failed == 0 { StatusCode::OK } else { StatusCode::MULTI_STATUS };
+    with_session_token(options, (status, Json(result)))
 }
 
 fn single_write_response(
