@@ -20,6 +20,7 @@ use crate::read::{CursorSigner, EntryReader};
 use crate::recall::{RecallMonitor, RecallMonitorDeps};
 use crate::routing::failover_retry::{FailoverWaiter, max_waiting_requests};
 use crate::routing::replicas::ReplicaRouter;
+use crate::routing::shard_latency::ShardLatency;
 use crate::search::{PlannerStatistics, Searcher, SearcherDeps};
 use crate::telemetry::Metrics;
 use crate::traces::TraceExporter;
@@ -515,12 +516,14 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         status_cache.clone(),
         embedders.clone(),
         max_waiting_writes,
+        ShardLatency::writes(&metrics),
     );
     let importer = Importer::new(&writer, import_throttle);
 
     let secret = credentials.cluster.clone();
     let cursors = CursorSigner::new(move || secret.accepted());
-    let reader = EntryReader::new(routing_watch, workers.clone(), cursors, read_waiter, replicas);
+    let read_latency = ShardLatency::reads(&metrics);
+    let reader = EntryReader::new(routing_watch, workers.clone(), cursors, read_waiter, replicas, read_latency);
 
     AppState::new(AppComponents {
         findings,

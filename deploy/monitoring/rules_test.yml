@@ -181,7 +181,7 @@ tests:
               summary: The p99 search latency is 750ms.
               runbook: docs/how-to/runbooks/search.md#atollsearchtailslow
 
-  # Of 200 queries per minute, 12 are slow on shard 1 and 8 on shard 2.
+  # Of 200 searches per minute, 12 are slow on shard 1 and 8 on shard 2. Slow writes do not count.
   - name: only a shard above the slow query rate alerts
     interval: 15s
     input_series:
@@ -189,6 +189,8 @@ tests:
       - {series: 'shard_query_latency_seconds_count{shard_id="1",query_type="exact"}', values: "0+50x60"}
       - {series: 'shard_query_latency_seconds_bucket{shard_id="2",query_type="hnsw",le="0.1"}', values: "0+48x60"}
       - {series: 'shard_query_latency_seconds_count{shard_id="2",query_type="hnsw"}', values: "0+50x60"}
+      - {series: 'shard_query_latency_seconds_bucket{shard_id="2",query_type="write",le="0.1"}', values: "0x60"}
+      - {series: 'shard_query_latency_seconds_count{shard_id="2",query_type="write"}', values: "0+50x60"}
     alert_rule_test:
       - {eval_time: 4m, alertname: AtollShardSlow, exp_alerts: []}
       - eval_time: 12m

@@ -16,6 +16,7 @@ use crate::routing::fan_out::limit_per_worker;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::replicas::{ReadPolicy, ReplicaPreference, ReplicaReader, ReplicaRouter};
 use crate::routing::scope::{CollectionScope, RoutingWatch, ShardTarget};
+use crate::routing::shard_latency::ShardLatency;
 use crate::routing::worker_span;
 use crate::traces;
 use atoll_core::consistency::SessionToken;
@@ -44,6 +45,7 @@ pub struct EntryReader {
     cursor_signer: CursorSigner,
     failover_waiter: FailoverWaiter,
     replicas: ReplicaRouter,
+    latency: ShardLatency,
 }
 
 /// The options of a read, from its headers.
@@ -66,6 +68,7 @@ pub struct SessionRead<T> {
 /// The state that all shard reads of one request share.
 struct ReadContext<'a> {
     replicas: ReplicaReader<'a>,
+    latency: &'a ShardLatency,
     deadline: Instant,
 }
 
@@ -88,8 +91,9 @@ impl EntryReader {
         cursor_signer: CursorSigner,
         failover_waiter: FailoverWaiter,
         replicas: ReplicaRouter,
+        latency: ShardLatency,
     ) -> Self {
-        Self { routing_watch, workers, cursor_signer, failover_waiter, replicas }
+        Self { routing_watch, workers, cursor_signer, failover_waiter, replicas, latency }
     }
 
     /// Returns the requested entries in request order, omitting those that do not exist.
@@ -190,7 +194,7 @@ impl EntryReader {
     fn context(&self, scope: &CollectionScope, policy: ReadPolicy, options: &ReadOptions) -> ReadContext<'_> {
         let replicas = ReplicaReader::new(&self.replicas, policy, scope.routing.version, options.session.clone());
 
-        ReadContext { replicas, deadline: options.deadline }
+        ReadContext { replicas, latency: &self.latency, deadline: options.deadline }
     }
 }
 
@@ -207,8 +211,12 @@ impl ReadContext<'_> {
             span.finish(read(target, tracking).await)
         };
 
+        let started = Instant::now();
         let (target, result) = self.replicas.read(target, ReplicaPreference::Any, self.deadline, read).await;
-        result.map_err(|error| target.read_error(error))
+        let output = result.map_err(|error| target.read_error(error))?;
+
+        self.latency.record(&target, started);
+        Ok(output)
     }
 
     fn finish<T>(&self, value: T) -> SessionRead<T> {

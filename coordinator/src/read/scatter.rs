@@ -13,6 +13,7 @@ use atoll_proto::WorkerId;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
+use tokio::time::Instant;
 
 /// Bounds the connections that one request takes, and the results that it holds in memory.
 pub(super) const MAX_CONCURRENT_BATCHES: usize = 8;
@@ -103,8 +104,14 @@ impl EntryReader {
             }
         };
 
+        let started = Instant::now();
         let (replica, result) = context.replicas.read(first, ReplicaPreference::Any, deadline, read).await;
-        result.map_err(|error| replica.read_error(error))
+        let rows = result.map_err(|error| replica.read_error(error))?;
+
+        for target in targets() {
+            self.latency.record(target, started);
+        }
+        Ok(rows)
     }
 }
 

@@ -11,5 +11,6 @@ pub(crate) mod namespace_selection;
 pub mod replicas;
 pub mod scope;
 pub(crate) mod search_request;
+pub mod shard_latency;
 pub(crate) mod vectors;
 pub(crate) mod worker_span;

@@ -178,6 +178,8 @@ pub struct Metrics {
 
 const LATENCY_BUCKETS_SECONDS: [f64; 15] =
     [0.000_25, 0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 2.0, 10.0];
+/// Fewer buckets, for histograms with many label values. The alert rules use the boundary at 100 ms.
+const COARSE_BUCKETS_SECONDS: [f64; 9] = [0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 2.0];
 
 impl Metrics {
     /// Creates and registers all metrics.
@@ -186,6 +188,10 @@ impl Metrics {
 
         let histogram = |name: &str, help: &str, labels: &[&str]| {
             let opts = HistogramOpts::new(name, help).buckets(LATENCY_BUCKETS_SECONDS.to_vec());
+            register(&registry, HistogramVec::new(opts, labels))
+        };
+        let coarse_histogram = |name: &str, help: &str, labels: &[&str]| {
+            let opts = HistogramOpts::new(name, help).buckets(COARSE_BUCKETS_SECONDS.to_vec());
             register(&registry, HistogramVec::new(opts, labels))
         };
         let counter = |name: &str, help: &str, labels: &[&str]| {
@@ -203,7 +209,7 @@ impl Metrics {
         Self {
             search_seconds: histogram(names::SEARCH_SECONDS, "Search latency.", &["scope"]),
             search_results: counter(names::SEARCH_RESULTS, "Hits returned by searches.", &["scope"]),
-            shard_seconds: histogram(names::SHARD_SECONDS, "Shard query latency.", &["shard_id", "query_type"]),
+            shard_seconds: coarse_histogram(names::SHARD_SECONDS, "Shard query latency.", &["shard_id", "query_type"]),
             search_phase_seconds: histogram(names::SEARCH_PHASE_SECONDS, "Latency of each search phase.", &["phase"]),
             search_tail_rows: plain_counter(names::SEARCH_TAIL_ROWS, "Fetched rows that were too new for the index."),
             search_index_fallbacks: counter(

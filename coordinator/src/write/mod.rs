@@ -64,6 +64,7 @@ use crate::embedding::Embedders;
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::FailoverWaiter;
 use crate::routing::scope::{CollectionScope, RoutingWatch};
+use crate::routing::shard_latency::ShardLatency;
 use atoll_fairness::SharedQuota;
 use atoll_postgres::pool::{TCP_USER_TIMEOUT, WorkerPools};
 use atoll_proto::CollectionName;
@@ -122,6 +123,7 @@ impl Writer {
         status_cache: AgentStatusCache,
         embedders: Arc<Embedders>,
         max_waiting: usize,
+        latency: ShardLatency,
     ) -> Self {
         let routing_watch = node.watch_routing();
         let agents = AgentClient::new(node.client().clone());
@@ -130,7 +132,8 @@ impl Writer {
 
         let capacity = CapacityChecker::start(agents.clone(), routing_watch.clone(), status_cache.clone());
         let references = ReferenceWriter::new(node, workers.clone(), status_cache.clone(), failover.clone());
-        let shards = ShardWriter::new(routing_watch.clone(), workers, status_cache, freshness, failover, wait_permits);
+        let shards =
+            ShardWriter::new(routing_watch.clone(), workers, status_cache, freshness, failover, wait_permits, latency);
 
         Self { routing_watch, embedders, agents, capacity, references, shards, combiner: WriteCombiner::default() }
     }

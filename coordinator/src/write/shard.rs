@@ -10,6 +10,7 @@ use crate::consistency::FreshnessTracker;
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::{FAILOVER_WAIT_TIMEOUT, FailoverWaiter, no_primary_error};
 use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, Relocation, RoutingWatch, ShardTarget};
+use crate::routing::shard_latency::ShardLatency;
 use crate::routing::worker_span;
 use atoll_core::consistency::{CounterSet, GroupPosition};
 use atoll_core::routing::outcome_record::Unit;
@@ -31,6 +32,7 @@ pub(super) struct ShardWriter {
     failover: FailoverWaiter,
     /// Limits the number of writes that wait for a cutover or a failover. Shared with `failover`.
     wait_permits: SharedQuota,
+    latency: ShardLatency,
 }
 
 impl ShardWriter {
@@ -41,8 +43,9 @@ impl ShardWriter {
         freshness: FreshnessTracker,
         failover: FailoverWaiter,
         wait_permits: SharedQuota,
+        latency: ShardLatency,
     ) -> Self {
-        Self { routing_watch, workers, status_cache, freshness, failover, wait_permits }
+        Self { routing_watch, workers, status_cache, freshness, failover, wait_permits, latency }
     }
 
     /// Divides `items` into parts by the routing snapshot of `scope`.
@@ -114,6 +117,7 @@ impl ShardWriter {
         write: impl Fn(ShardTarget) -> F,
     ) -> Result<T, ShardError> {
         let ShardWriteOptions { session, wait_permit, deadline, kind } = options;
+        let started = Instant::now();
         let write_guard = self.freshness.begin_write(counters);
 
         // Each limit starts with the first wait of its kind, because an attempt can take longer than the limit.
@@ -141,7 +145,10 @@ impl ShardWriter {
         let result = loop {
             attempts += 1;
             let error = match worker_span::sql("write", &target).finish(write(target.clone()).await) {
-                Ok(output) => break Ok(output),
+                Ok(output) => {
+                    self.latency.record(&target, started);
+                    break Ok(output);
+                }
                 Err(error) if self.needs_rerouting(&target, &error) => break Err(error),
                 Err(error) => error,
             };

@@ -36,10 +36,11 @@ groups:
       - record: atoll:pool:used_ratio
         expr: max by (worker) (db_connections_active / db_connections_max)
 
+      # Only searches count, because large batches and counts are slow by design.
       - record: atoll:slow_shard_queries:per_minute
         expr: >-
-          60 * (sum by (shard_id) (rate(shard_query_latency_seconds_count[5m]))
-          - sum by (shard_id) (rate(shard_query_latency_seconds_bucket{le="0.1"}[5m])))
+          60 * (sum by (shard_id) (rate(shard_query_latency_seconds_count{query_type!~"read|write"}[5m]))
+          - sum by (shard_id) (rate(shard_query_latency_seconds_bucket{query_type!~"read|write",le="0.1"}[5m])))
 
       # Each group's relative deviation from the mean of bytes per capacity, as in `atoll rebalance
       # plan`: 0.3 is 30 % above the mean, and -1 is an empty group. Excludes draining groups and

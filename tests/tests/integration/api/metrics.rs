@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub(super) const SEARCH_PATH: &str = "/v1/collections/points/search";
+const ENTRY_PATH: &str = "/v1/collections/points/namespaces/n1/entries/new";
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -64,6 +65,25 @@ async fn metrics_reflect_requests() {
         }
     })
     .await;
+    cluster.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shard_latency_covers_reads_and_writes() {
+    let cluster = Cluster::start(ClusterOptions::new("shard_latency").shards(4)).await;
+    let client = &cluster.client();
+    create_points(client).await;
+
+    let before = MetricsSnapshot::scrape(client).await;
+    client.put(ENTRY_PATH, &json!({"vector": [1, 1]})).await.expect(201);
+    client.get(ENTRY_PATH).await.expect(200);
+    client.post("/v1/collections/points/entries/count", &json!({"all": true})).await.expect(200);
+
+    let after = MetricsSnapshot::scrape(client).await;
+    let name = "shard_query_latency_seconds_count";
+    let increase = |query_type: &str| after.sum(name, &[query_type]) - before.sum(name, &[query_type]);
+    assert_eq!(increase(r#"query_type="write""#), 1.0, "{}", after.text);
+    assert_eq!(increase(r#"query_type="read""#), 5.0, "a get of 1 shard and a count of 4: {}", after.text);
     cluster.finish(&[]).await;
 }
 

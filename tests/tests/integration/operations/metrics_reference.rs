@@ -11,8 +11,9 @@ use std::path::Path;
 type MetricDefinitions = BTreeMap<String, (String, Vec<String>)>;
 
 /// The helper functions that register a metric, each with the metric's type.
-const REGISTER_FUNCTIONS: [(&str, &str); 7] = [
+const REGISTER_FUNCTIONS: [(&str, &str); 8] = [
     ("histogram", "histogram"),
+    ("coarse_histogram", "histogram"),
     ("counter", "counter"),
     ("plain_counter", "counter"),
     ("real_counter", "counter"),
