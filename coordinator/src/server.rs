@@ -505,8 +505,15 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         recheck_share: config.search.recheck_share,
     }));
 
-    let findings =
-        Diagnostics::start(node.clone(), status_cache.clone(), recall.clone(), credentials.clone(), shared, config);
+    let findings = Diagnostics::start(
+        node.clone(),
+        status_cache.clone(),
+        recall.clone(),
+        credentials.clone(),
+        shared,
+        metrics.namespaces.clone(),
+        config,
+    );
     let rebalancer = Rebalancer::new(node.clone(), status_cache.clone());
 
     let writer = Writer::new(

@@ -8,15 +8,17 @@ use crate::agents::{AgentClient, AgentStatusCache, largest_tenant};
 use crate::cache::shared::SharedCache;
 use crate::config::{Config, Credentials};
 use crate::recall::RecallMonitor;
+use crate::telemetry::NamespaceTraffic;
 use atoll_core::catalog::{Catalog, Group, Worker};
 use atoll_core::diagnostics::reachability::find_partitions;
 use atoll_core::diagnostics::{
-    ArchiveHealth, ClusterHealth, CoordinatorPartition, DeploymentSettings, GroupHealth, HotNamespace, MemberHealth,
-    MoveHealth, MoveObservation, RequestCounter, ShardSpace, StaleCopy, StallTracker, WorkerHealth, WorkerIndexes,
-    deployment_findings, diagnose, ignored_setting_findings,
+    ArchiveHealth, ClusterHealth, CoordinatorPartition, DeploymentSettings, GroupHealth, MemberHealth, MoveHealth,
+    MoveObservation, ShardSpace, StaleCopy, StallTracker, WorkerHealth, WorkerIndexes, deployment_findings, diagnose,
+    ignored_setting_findings,
 };
 use atoll_core::moves::MoveSide;
 use atoll_core::rebalance::suggest_for_size;
+use atoll_core::routing::traffic::HotNamespace;
 use atoll_core::routing::{RoutingTable, ShardRoute};
 use atoll_proto::api::finding::Finding;
 use atoll_proto::api::rebalance::ReshardSuggestion;
@@ -36,10 +38,8 @@ use tokio_util::task::AbortOnDropHandle;
 /// Interval between checks for stale reference copies and stalled moves.
 const TRACKING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The period over which requests are counted to find a hot namespace.
+/// The period over which requests are counted to find the busy namespaces and a hot one.
 const REQUEST_WINDOW: Duration = Duration::from_secs(60);
-/// One in this many requests is counted, so that the others take no lock.
-const REQUEST_SAMPLING_RATIO: u64 = 16;
 
 /// Timeout for querying an agent's current issues. After it, the agent's cached status is used.
 const AGENT_CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -59,8 +59,6 @@ pub struct Diagnostics {
     data_dir: PathBuf,
     settings: DeploymentSettings,
     tracked: Arc<Mutex<TrackedProblems>>,
-    /// The requests of the current [`REQUEST_WINDOW`].
-    requests: Arc<Mutex<RequestCounter>>,
     _tracking_task: Arc<AbortOnDropHandle<()>>,
 }
 
@@ -84,6 +82,7 @@ impl Diagnostics {
         recall: Arc<RecallMonitor>,
         credentials: Credentials,
         shared_cache: Option<SharedCache>,
+        traffic: NamespaceTraffic,
         config: &Config,
     ) -> Self {
         let data_dir = config.cluster.data_dir.clone();
@@ -93,31 +92,10 @@ impl Diagnostics {
         }
 
         let tracked = Arc::default();
-        let requests = Arc::default();
-
-        let tracking =
-            track_problems(node.watch_routing(), status_cache.clone(), Arc::clone(&tracked), Arc::clone(&requests));
+        let tracking = track_problems(node.watch_routing(), status_cache.clone(), Arc::clone(&tracked), traffic);
         let _tracking_task = Arc::new(AbortOnDropHandle::new(tokio::spawn(tracking)));
 
-        Self {
-            node,
-            status_cache,
-            recall,
-            credentials,
-            shared_cache,
-            data_dir,
-            settings,
-            tracked,
-            requests,
-            _tracking_task,
-        }
-    }
-
-    /// Counts an authorized request for one namespace toward the search for a hot namespace.
-    pub fn count_request(&self, namespace: &Namespace) {
-        if rand::random_range(0..REQUEST_SAMPLING_RATIO) == 0 {
-            self.requests.lock().expect(NOT_POISONED).add(namespace, REQUEST_SAMPLING_RATIO);
-        }
+        Self { node, status_cache, recall, credentials, shared_cache, data_dir, settings, tracked, _tracking_task }
     }
 
     /// Returns all findings, the most severe first. Agents check their schemas first, so that the
@@ -411,7 +389,7 @@ async fn track_problems(
     routing_watch: watch::Receiver<Arc<RoutingTable>>,
     status_cache: AgentStatusCache,
     tracked: Arc<Mutex<TrackedProblems>>,
-    requests: Arc<Mutex<RequestCounter>>,
+    traffic: NamespaceTraffic,
 ) {
     let mut window_start = Instant::now();
     let mut ticker = interval(TRACKING_INTERVAL);
@@ -431,7 +409,7 @@ async fn track_problems(
         tracked.stalls = tracked.stalls.advance(TRACKING_INTERVAL.as_secs(), moves);
 
         if now - window_start >= REQUEST_WINDOW {
-            let counter = std::mem::take(&mut *requests.lock().expect(NOT_POISONED));
+            let counter = traffic.end_window();
             let dedicated_shards = |namespace: &Namespace| routing.catalog.dedicated_shards(namespace).len();
             tracked.hot_namespace = counter.hot_namespace((now - window_start).as_secs(), dedicated_shards);
             window_start = now;

@@ -1,7 +1,10 @@
 //! The log filter and Prometheus metrics. Each metric's name is a constant in [`names`], and
 //! [`Metrics::new`] defines its help text and labels.
 
+mod namespaces;
 mod process;
+
+pub use namespaces::{NamespaceTraffic, Operation, RequestTimer};
 
 use atoll_common::logging::EnvFilter;
 use atoll_proto::{ShardId, error_chain};
@@ -21,6 +24,7 @@ pub mod names {
     pub const SEARCH_SECONDS: &str = "vector_search_duration_seconds";
     pub const SEARCH_RESULTS: &str = "vector_search_results_total";
     pub const SHARD_SECONDS: &str = "shard_query_latency_seconds";
+    pub const NAMESPACE_SECONDS: &str = "atoll_namespace_request_duration_seconds";
     pub const SEARCH_PHASE_SECONDS: &str = "atoll_search_phase_seconds";
     pub const SEARCH_TAIL_ROWS: &str = "atoll_search_tail_rows_total";
     pub const SEARCH_INDEX_FALLBACKS: &str = "atoll_search_index_fallbacks_total";
@@ -83,6 +87,8 @@ pub struct Metrics {
     pub search_results: IntCounterVec,
     /// [`names::SHARD_SECONDS`] by `shard_id` and `query_type`.
     pub shard_seconds: HistogramVec,
+    /// [`names::NAMESPACE_SECONDS`] by `namespace` and `operation`.
+    pub namespaces: NamespaceTraffic,
     /// [`names::SEARCH_PHASE_SECONDS`] by `phase`.
     pub search_phase_seconds: HistogramVec,
     /// [`names::SEARCH_TAIL_ROWS`].
@@ -206,7 +212,14 @@ impl Metrics {
         let real_counter = |name: &str, help: &str| register(&registry, Counter::new(name, help));
         let plain_gauge = |name: &str, help: &str| register(&registry, IntGauge::new(name, help));
 
+        let namespace_seconds = coarse_histogram(
+            names::NAMESPACE_SECONDS,
+            "Request latency of the busiest namespaces.",
+            &["namespace", "operation"],
+        );
+
         Self {
+            namespaces: NamespaceTraffic::new(namespace_seconds),
             search_seconds: histogram(names::SEARCH_SECONDS, "Search latency.", &["scope"]),
             search_results: counter(names::SEARCH_RESULTS, "Hits returned by searches.", &["scope"]),
             shard_seconds: coarse_histogram(names::SHARD_SECONDS, "Shard query latency.", &["shard_id", "query_type"]),
@@ -316,15 +329,19 @@ impl Metrics {
         retain_series(&self.shard_bytes, "shard_id", is_retained);
     }
 
-    /// Returns all metrics in the Prometheus text format.
-    pub fn render(&self) -> String {
+    /// Returns the metrics in the Prometheus text format. The series that name a namespace are included
+    /// only if `include_namespaces` is true.
+    pub fn render(&self, include_namespaces: bool) -> String {
         let uncounted_cpu_seconds = process::cpu_seconds() - self.cpu_seconds.get();
         self.cpu_seconds.inc_by(uncounted_cpu_seconds.max(0.0));
         self.resident_bytes.set(process::resident_bytes().unwrap_or_default() as i64);
         self.open_fds.set(process::open_fds().unwrap_or_default() as i64);
 
+        let mut families = self.registry.gather();
+        families.retain(|family| include_namespaces || family.name() != names::NAMESPACE_SECONDS);
+
         let mut text = Vec::new();
-        if let Err(error) = TextEncoder::new().encode(&self.registry.gather(), &mut text) {
+        if let Err(error) = TextEncoder::new().encode(&families, &mut text) {
             tracing::error!(error = error_chain(&error), "failed to encode the metrics");
         }
         String::from_utf8(text).unwrap_or_default()

@@ -28,7 +28,6 @@ pub use archives::ArchiveHealth;
 pub use deployment::{DeploymentSettings, deployment_findings, ignored_setting_findings};
 pub use groups::{GroupHealth, MemberHealth};
 pub use moves::{MoveHealth, move_capability_finding};
-pub use namespaces::{HotNamespace, RequestCounter};
 pub use partitions::CoordinatorPartition;
 pub use reference_copies::StaleCopy;
 pub use resources::ShardSpace;
@@ -37,6 +36,7 @@ pub use worker_health::{WorkerHealth, WorkerIndexes};
 
 use crate::catalog::WriteLoss;
 use crate::recovery::CatalogStatus;
+use crate::routing::traffic::HotNamespace;
 use atoll_proto::WorkerName;
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};

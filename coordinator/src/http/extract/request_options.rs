@@ -5,13 +5,14 @@ use crate::auth::ApiCaller;
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
 use crate::read::ReadOptions;
+use crate::telemetry::{Operation, RequestTimer};
 use crate::write::{Precondition, WriteOptions, WriteSession};
 use atoll_core::consistency::SessionToken;
-use atoll_core::routing::grants::NamespaceGrant;
+use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_postgres::sql::idempotency::{FINGERPRINT_BYTES, IdempotentRequest};
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::types::limits;
-use atoll_proto::{Durability, ETag};
+use atoll_proto::{Durability, ETag, Namespace};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap, Method, header};
@@ -66,6 +67,24 @@ impl FromRequestParts<AppState> for EntryWriteOptions {
 }
 
 impl RequestOptions {
+    /// Counts the request toward its namespace's traffic, if all of `namespaces` are the same one and the
+    /// caller may access it. Hold the result until the request has finished.
+    #[must_use]
+    pub(crate) fn time_namespace<'a, 'n>(
+        &self,
+        app: &'a AppState,
+        operation: Operation,
+        namespaces: impl IntoIterator<Item = &'n Namespace>,
+    ) -> Option<RequestTimer<'a>> {
+        let mut namespaces = namespaces.into_iter();
+        let first = namespaces.next()?;
+        if namespaces.any(|other| other != first) || !self.grant.covers(AccessScope::Namespace(first)) {
+            return None;
+        }
+
+        app.metrics.namespaces.begin_request(first, operation)
+    }
+
     fn parse(parts: &Parts, app: &AppState) -> ApiResult<Self> {
         let client_deadline = client_timeout(&parts.headers, app)?.map(|timeout| Instant::now() + timeout);
         let deadline = client_deadline.unwrap_or_else(|| Instant::now() + default_timeout(app));

@@ -46,7 +46,6 @@ impl FromRequestParts<AppState> for EntryPath {
             return Err(RequestError::NamespaceForbidden.into());
         }
 
-        app.findings.count_request(&namespace);
         Ok(Self { collection, id: EntryId { namespace, key } })
     }
 }

@@ -20,6 +20,7 @@ use crate::traces::ServerSpan;
 use atoll_core::consistency::SessionToken;
 use atoll_core::fairness::Claimant;
 use atoll_core::recovery::CatalogStatus;
+use atoll_core::routing::grants::AccessScope;
 use atoll_proto::api::api_key::KeyAccess;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::error_chain;
@@ -227,6 +228,18 @@ fn authenticate(app: &AppState, access: Option<KeyAccess>, headers: &HeaderMap) 
 
     let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
     authorize(&routing.catalog, authorization, access, || Timestamp::now().as_second())
+}
+
+/// Returns true if an API request with these headers could list all namespaces. Does not wait for the
+/// catalog.
+pub(super) fn may_list_all_namespaces(app: &AppState, headers: &HeaderMap) -> bool {
+    if app.node.comparison().status() != CatalogStatus::Current {
+        return false;
+    }
+
+    let Ok(caller) = authenticate(app, Some(KeyAccess::Read), headers) else { return false };
+    let is_foreign_page = caller.key.is_none() && app.origin_policy.rejection("/v1/", headers).is_some();
+    !is_foreign_page && caller.grant.covers(AccessScope::All)
 }
 
 /// The middleware of the internal API. Logs a failure once and renders its problem document.

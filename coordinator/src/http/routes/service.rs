@@ -1,7 +1,8 @@
 //! The service endpoints for load balancers and monitoring: liveness, readiness, metrics, version
-//! and the OpenAPI document. They need no API key.
+//! and the OpenAPI document. They need no API key, except for the metrics that name a namespace.
 
 use crate::http::extract::json::Json;
+use crate::http::middleware::may_list_all_namespaces;
 use crate::http::state::AppState;
 use crate::telemetry::Metrics;
 use atoll_core::catalog::{Catalog, Group};
@@ -11,7 +12,7 @@ use atoll_proto::api::admin::{GroupState, ReadinessResponse, VersionInfo};
 use atoll_proto::internal::host::ADMIT_HOST_PATH;
 use axum::Router;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use std::collections::BTreeMap;
@@ -53,14 +54,17 @@ pub(crate) fn undocumented_routes(app: AppState) -> Router {
         .with_state(app)
 }
 
-async fn metrics(State(app): State<AppState>) -> Response {
+/// An invalid key only omits the namespaces' series, so that its expiry does not stop all monitoring.
+async fn metrics(State(app): State<AppState>, headers: HeaderMap) -> Response {
+    let include_namespaces = may_list_all_namespaces(&app, &headers);
+
     let _guard = app.metrics.scrape_lock.lock().await;
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], scrape(&app)).into_response()
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], scrape(&app, include_namespaces)).into_response()
 }
 
-/// Refreshes the gauges and renders all metrics. The caller must hold `scrape_lock`, because the
+/// Refreshes the gauges and renders the metrics. The caller must hold `scrape_lock`, because the
 /// gauges are reset and refilled.
-fn scrape(app: &AppState) -> String {
+fn scrape(app: &AppState, include_namespaces: bool) -> String {
     let metrics = &app.metrics;
     debug_assert!(metrics.scrape_lock.try_lock().is_err(), "scrapes are serialized");
 
@@ -116,7 +120,7 @@ fn scrape(app: &AppState) -> String {
         metrics.disk_free_bytes.set(disk.free_bytes as i64);
     }
 
-    metrics.render()
+    metrics.render(include_namespaces)
 }
 
 /// Removes the series of the labeled gauges, so that removed workers and groups disappear.

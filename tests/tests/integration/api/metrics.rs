@@ -2,8 +2,10 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::api::keys;
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
+use http::Method;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -84,6 +86,44 @@ async fn shard_latency_covers_reads_and_writes() {
     let increase = |query_type: &str| after.sum(name, &[query_type]) - before.sum(name, &[query_type]);
     assert_eq!(increase(r#"query_type="write""#), 1.0, "{}", after.text);
     assert_eq!(increase(r#"query_type="read""#), 5.0, "a get of 1 shard and a count of 4: {}", after.text);
+    cluster.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn busy_namespace_is_named_only_to_a_client_that_may_list_all() {
+    let cluster = Cluster::start(ClusterOptions::new("namespace_latency").shards(1)).await;
+    let client = &cluster.client();
+    create_points(client).await;
+
+    // The 30th request makes the namespace busy, and is the first that is timed.
+    for _ in 0..30 {
+        client.get("/v1/collections/points/namespaces/n1/entries/1").await.expect(200);
+    }
+    client.put(ENTRY_PATH, &json!({"vector": [1, 1]})).await.expect(201);
+    for namespaces in [json!(["n1"]), json!(["n2"]), json!(["n1", "n2"])] {
+        client.post(SEARCH_PATH, &json!({"vector": [1, 1], "namespaces": namespaces})).await.expect(200);
+    }
+
+    let name = "atoll_namespace_request_duration_seconds_count";
+    let open = MetricsSnapshot::scrape(client).await;
+    for operation in ["read", "write", "search"] {
+        assert_eq!(open.sum(name, &[r#"namespace="n1""#, &format!("\"{operation}\"")]), 1.0, "{}", open.text);
+    }
+    assert_eq!(open.count(name, &[]), 3, "{}", open.text);
+
+    let rebinding_page = client.request(Method::GET, "/metrics").header("host", "evil.example:7700");
+    assert!(!rebinding_page.send().await.expect(200).text().contains("namespace="));
+
+    let admin = client.with_key(&keys::create(client, "admin", &[]).await);
+    let reader = client.with_key(&keys::create(&admin, "read", &[]).await);
+    let tenant = client.with_key(&keys::create(&admin, "write", &["n2"]).await);
+    for denied in [client, &tenant, &client.with_key("atoll_000000000000_wrong")] {
+        let text = MetricsSnapshot::scrape(denied).await.text;
+        assert!(text.contains("atoll_raft_leader") && !text.contains("namespace="), "{text}");
+    }
+
+    tenant.post(SEARCH_PATH, &json!({"vector": [1, 1], "namespaces": ["n1"]})).await.expect(403);
+    assert_eq!(MetricsSnapshot::scrape(&reader).await.sum(name, &[]), 3.0, "a forbidden request does not count");
     cluster.finish(&[]).await;
 }
 

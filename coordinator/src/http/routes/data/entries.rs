@@ -8,6 +8,7 @@ use crate::http::problem::{ApiError, ApiResult};
 use crate::http::response_body::read_response;
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
+use crate::telemetry::Operation;
 use crate::write::WriteOptions;
 use atoll_core::consistency::SessionToken;
 use atoll_proto::api::entry::{
@@ -40,6 +41,9 @@ pub(crate) async fn write(
     options: RequestOptions,
     body: JsonBody<WriteBatchRequest>,
 ) -> ApiResult<Response> {
+    let namespaces = body.value.entries.iter().map(|entry| &entry.namespace);
+    let _timer = options.time_namespace(&app, Operation::Write, namespaces);
+
     let mut options = options.into_write_options(&body.raw);
     let result = app.writer.write_batch(&collection, body.value, &mut options).await?;
     Ok(batch_response(&app, result, &options))
@@ -58,6 +62,8 @@ pub(crate) async fn append(
     options: RequestOptions,
     body: JsonBody<AppendEntriesRequest>,
 ) -> ApiResult<Response> {
+    let _timer = options.time_namespace(&app, Operation::Write, [&body.value.namespace]);
+
     let mut options = options.into_write_options(&body.raw);
     let result = app.writer.append(&collection, body.value, &mut options).await?;
     Ok(batch_response(&app, result, &options))
@@ -75,6 +81,8 @@ pub(crate) async fn put(
     EntryWriteOptions { options, precondition }: EntryWriteOptions,
     body: JsonBody<EntryBody>,
 ) -> ApiResult<Response> {
+    let _timer = options.time_namespace(&app, Operation::Write, [&id.namespace]);
+
     let started = Instant::now();
     let mut options = options.into_write_options(&body.raw);
     let written = app.writer.put(&collection, &id, body.value, precondition, &mut options).await?;
@@ -95,6 +103,8 @@ pub(crate) async fn patch(
     EntryWriteOptions { options, precondition }: EntryWriteOptions,
     body: JsonBody<EntryPatch>,
 ) -> ApiResult<Response> {
+    let _timer = options.time_namespace(&app, Operation::Write, [&id.namespace]);
+
     let started = Instant::now();
     let mut options = options.into_write_options(&body.raw);
     let written = app.writer.patch(&collection, &id, body.value, precondition, &mut options).await?;
@@ -123,6 +133,8 @@ pub(crate) async fn get_one(
     options: RequestOptions,
     headers: HeaderMap,
 ) -> ApiResult<Response> {
+    let _timer = options.time_namespace(&app, Operation::Read, [&id.namespace]);
+
     let include = vec![IncludeField::Value, IncludeField::Metadata, IncludeField::Tags, IncludeField::Vector];
     let consistency = consistency.unwrap_or_default();
     let request = GetEntriesRequest { ids: vec![id], include, consistency, max_staleness_ms };
@@ -151,6 +163,8 @@ pub(crate) async fn delete_one(
     EntryPath { collection, id }: EntryPath,
     EntryWriteOptions { options, precondition }: EntryWriteOptions,
 ) -> ApiResult<Response> {
+    let _timer = options.time_namespace(&app, Operation::Write, [&id.namespace]);
+
     let options = options.into_write_options(b"");
     app.writer.delete(&collection, &id, precondition, &options).await?;
     Ok(with_session_token(&options, Json(DeleteResponse { deleted: 1 })))
@@ -168,6 +182,8 @@ pub(crate) async fn get_many(
     options: RequestOptions,
     body: JsonBody<GetEntriesRequest>,
 ) -> ApiResult<Response> {
+    let _timer = options.time_namespace(&app, Operation::Read, body.value.ids.iter().map(|id| &id.namespace));
+
     let read = app.reader.get(&collection, &body.value, &options.into_read_options()).await?;
     let response = read_response(EntryList { entries: read.value }).await?;
     Ok(with_token(&read.session, response))
@@ -185,6 +201,8 @@ pub(crate) async fn update_many(
     options: RequestOptions,
     body: JsonBody<UpdateEntriesRequest>,
 ) -> ApiResult<Response> {
+    let _timer = options.time_namespace(&app, Operation::Write, [&body.value.namespace]);
+
     let options = options.into_write_options(&body.raw);
     let updated = app.writer.update_entries(&collection, &body.value, &options).await?;
     Ok(with_session_token(&options, Json(UpdateResponse { updated })))
@@ -213,6 +231,9 @@ pub(crate) async fn delete_many(
     options: RequestOptions,
     body: JsonBody<DeleteEntriesRequest>,
 ) -> ApiResult<Response> {
+    let namespaces = body.value.ids.iter().flatten().map(|id| &id.namespace).chain(&body.value.namespace);
+    let _timer = options.time_namespace(&app, Operation::Write, namespaces);
+
     let is_unlimited = body.value.ids.is_none() && body.value.limit.is_none();
     let deadline = if is_unlimited { options.deadline_or(UNLIMITED_DELETE_TIMEOUT) } else { options.deadline };
     let options = WriteOptions { deadline, ..options.into_write_options(&body.raw) };
@@ -231,6 +252,9 @@ pub(crate) async fn list(
     options: RequestOptions,
     body: JsonBody<ListEntriesRequest>,
 ) -> ApiResult<Response> {
+    let namespaces = body.value.namespace.iter().chain(body.value.namespaces.iter().flatten());
+    let _timer = options.time_namespace(&app, Operation::Read, namespaces);
+
     let read = app.reader.list(&collection, &body.value, &options.into_read_options()).await?;
     let response = read_response(read.value).await?;
     Ok(with_token(&read.session, response))
@@ -246,6 +270,9 @@ pub(crate) async fn count(
     options: RequestOptions,
     body: JsonBody<CountEntriesRequest>,
 ) -> ApiResult<Response> {
+    let namespaces = body.value.namespace.iter().chain(body.value.namespaces.iter().flatten());
+    let _timer = options.time_namespace(&app, Operation::Read, namespaces);
+
     let read = app.reader.count(&collection, &body.value, &options.into_read_options()).await?;
     Ok(with_token(&read.session, Json(CountResponse { count: read.value })))
 }

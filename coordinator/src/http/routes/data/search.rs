@@ -10,6 +10,7 @@ use crate::http::response_body::read_response;
 use crate::http::state::AppState;
 use crate::routing::error::RequestError;
 use crate::search::SearchOutput;
+use crate::telemetry::Operation;
 use crate::traces;
 use atoll_core::consistency::SessionToken;
 use atoll_fairness::MemorySize;
@@ -192,6 +193,8 @@ async fn run_search(
     options: &RequestOptions,
 ) -> Result<SearchResponse, RequestError> {
     let started = Instant::now();
+    let _timer = options.time_namespace(app, Operation::Search, request.namespaces.iter().flatten());
+
     let search = app.searcher.search(collection, request, &options.session, &options.grant, options.deadline);
     let SearchOutput { response, executed } = search.instrument(traces::phase("search")).await?;
     reserve_hits(&response)?;
@@ -199,9 +202,6 @@ async fn run_search(
     // A search of no namespaces says nothing about recall.
     if let Some(executed) = executed.filter(|_| response.coverage.shards.total > 0) {
         app.recall.observe(executed, &response);
-    }
-    if let Some([namespace]) = request.namespaces.as_deref() {
-        app.findings.count_request(namespace);
     }
 
     let scope = match (&request.namespaces, &request.prefix) {
