@@ -653,6 +653,43 @@ tests:
               summary: The group of w1 has no recent base backup.
               runbook: docs/how-to/runbooks/postgresql.md#atollbasebackupold
 
+  - name: a damaged archive alerts, and another archive finding does not
+    interval: 1m
+    input_series:
+      - {series: 'atoll_findings{instance="c1",code="archive-verification-failed",severity="error"}', values: "1x10"}
+      - {series: 'atoll_findings{instance="c1",code="base-backup-damaged",severity="warning"}', values: "1x10"}
+      - {series: 'atoll_findings{instance="c1",code="archive-incomplete",severity="warning"}', values: "1x10"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: AtollArchiveDamaged, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AtollArchiveDamaged
+        exp_alerts:
+          - exp_labels: {severity: warning, code: archive-verification-failed}
+            exp_annotations:
+              summary: The archive has the finding archive-verification-failed. Run atoll doctor for the files and the next step.
+              runbook: docs/how-to/runbooks/postgresql.md#atollarchivedamaged
+          - exp_labels: {severity: warning, code: base-backup-damaged}
+            exp_annotations:
+              summary: The archive has the finding base-backup-damaged. Run atoll doctor for the files and the next step.
+              runbook: docs/how-to/runbooks/postgresql.md#atollarchivedamaged
+
+  - name: an archive that is never verified alerts
+    interval: 1m
+    input_series:
+      - {series: 'atoll_agent_archive_verified_at_seconds{instance="w1",stanza="a"}', values: "0x380"}
+      - {series: 'atoll_agent_archive_verified_at_seconds{instance="w2",stanza="b"}', values: "0+60x380"}
+      - {series: 'atoll_agent_base_backup_interval_seconds{instance="w1",stanza="a"}', values: "300x380"}
+      - {series: 'atoll_agent_base_backup_interval_seconds{instance="w2",stanza="b"}', values: "300x380"}
+    alert_rule_test:
+      - {eval_time: 365m, alertname: AtollArchiveNotVerified, exp_alerts: []}
+      - eval_time: 375m
+        alertname: AtollArchiveNotVerified
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: w1, stanza: a}
+            exp_annotations:
+              summary: The archive of the group of w1 has not been verified recently.
+              runbook: docs/how-to/runbooks/postgresql.md#atollarchivenotverified
+
   # Summed over all states, w1 uses 95 of 100 connections and w2 uses 85.
   - name: high connection usage and a long transaction alert
     interval: 15s

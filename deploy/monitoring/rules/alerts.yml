@@ -272,6 +272,24 @@ groups:
           summary: The group of {{ $labels.instance }} has no recent base backup.
           runbook: docs/how-to/runbooks/postgresql.md#atollbasebackupold
 
+      # The findings cover both the verification of checksums and the check for missing files.
+      - alert: AtollArchiveDamaged
+        expr: max by (code) (atoll_findings{code=~"archive-verification-failed|base-backup-damaged"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The archive has the finding {{ $labels.code }}. Run atoll doctor for the files and the next step.
+          runbook: docs/how-to/runbooks/postgresql.md#atollarchivedamaged
+
+      # The end time is 0 after an agent's start. The delay lets the first verification finish.
+      - alert: AtollArchiveNotVerified
+        expr: time() - atoll_agent_archive_verified_at_seconds > 2 * atoll_agent_base_backup_interval_seconds
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: The archive of the group of {{ $labels.instance }} has not been verified recently.
+          runbook: docs/how-to/runbooks/postgresql.md#atollarchivenotverified
+
       - alert: AtollPostgresConnectionsHigh
         expr: atoll:postgres:connections_used_ratio > scalar(atoll:threshold{of="connections_used"})
         for: 5m

@@ -114,6 +114,21 @@ pub struct ArchiveStatus {
     pub backup_age_seconds: Option<u64>,
     /// The configured time between base backups.
     pub backup_interval_seconds: u64,
+    /// The last verification of the group's files. Null until one has ended on this primary.
+    #[serde(default)]
+    pub verification: Option<ArchiveVerification>,
+}
+
+/// The result of reading a group's base backups and WAL, and comparing their checksums.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ArchiveVerification {
+    /// The Unix time at which the verification ended.
+    pub finished_unix_s: i64,
+    /// The damaged files, or the reason why the files could not be read. Null if all are valid.
+    pub problem: Option<String>,
+    /// Whether a damaged file belongs to the newest full backup, or to a later backup or WAL segment.
+    pub affects_newest_backup: bool,
 }
 
 impl ArchiveStatus {

@@ -132,6 +132,8 @@ pub enum FindingCode {
     ArchiveFailing,
     /// Some groups with data, or some members of one group, archive their WAL and others do not.
     ArchiveIncomplete,
+    /// The last verification of a group's archive found damaged files, or could not read them.
+    ArchiveVerificationFailed,
     /// A group's base backup is missing, has failed, or is older than 2 backup intervals.
     BaseBackupOld,
     /// A group's newest base backup has corrupt pages, or files of a base backup are missing.

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(240);
@@ -113,4 +113,12 @@ pub async fn read_entries(client: &TestClient, collection: &str) -> BTreeMap<Str
 /// depends on the order in which the groups registered.
 pub async fn other_group(client: &TestClient, shard: u64) -> &'static str {
     if super::reshard::placements(client).await[&shard].group == "g1" { "g2" } else { "g1" }
+}
+
+/// Searches `directory` recursively for a segment's file, which is named `<segment>-<checksum>.zst`.
+pub fn find_segment(directory: &Path, segment: &str) -> Option<PathBuf> {
+    std::fs::read_dir(directory).ok()?.flatten().find_map(|entry| {
+        let is_segment = entry.file_name().to_string_lossy().starts_with(&format!("{segment}-"));
+        if is_segment { Some(entry.path()) } else { find_segment(&entry.path(), segment) }
+    })
 }

@@ -6,6 +6,7 @@
 //! 1. `activation` closes the gap that the previous primary left, and sets `archive_command`.
 //! 2. `monitor` commits heartbeats and tracks how far the WAL is archived.
 //! 3. `backups` takes base backups and records restore points in the repository.
+//! 4. `verification` reads the repository's files after each base backup.
 //!
 //! `commands` executes the coordinators' commands. `gap` tracks whether the archive may lack WAL.
 //! `coverage` checks whether a move's copy is restorable.
@@ -20,6 +21,7 @@ mod monitor;
 mod setup;
 mod sql;
 mod state;
+mod verification;
 mod wal;
 
 pub use coverage::ArchiveCoverage;
@@ -157,9 +159,12 @@ impl Archiver {
     pub fn update_gauges(&self) {
         let status = self.status();
         let metrics = &self.worker.metrics;
+        let verification = status.verification.clone().unwrap_or_default();
         let values = [
             (&metrics.archive_failing, i64::from(status.archive_error.is_some())),
             (&metrics.archive_pending_segments, status.pending_segments as i64),
+            (&metrics.archive_verification_failed, i64::from(verification.problem.is_some())),
+            (&metrics.archive_verified_at, verification.finished_unix_s),
             (&metrics.base_backup_finished_at, status.backups.last().map_or(0, |backup| backup.finished_unix_s)),
             (&metrics.base_backup_interval, status.backup_interval_seconds as i64),
         ];
@@ -213,7 +218,11 @@ impl Archiver {
         };
 
         tracing::info!(%stanza, timeline, "archiving WAL");
-        tokio::join!(Box::pin(monitor::run(self, stanza)), Box::pin(backups::run(self, stanza, timeline)));
+        tokio::join!(
+            Box::pin(monitor::run(self, stanza)),
+            Box::pin(backups::run(self, stanza, timeline)),
+            Box::pin(verification::run(self, stanza))
+        );
     }
 
     fn active_stanza(&self) -> Result<Stanza, ArchiveError> {

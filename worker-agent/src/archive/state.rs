@@ -1,7 +1,7 @@
 //! The state that the archiver's tasks share, and the status that is derived from it.
 
 use super::sql::Heartbeat;
-use atoll_proto::api::archive::{ArchiveStatus, RestorePointId};
+use atoll_proto::api::archive::{ArchiveStatus, ArchiveVerification, RestorePointId};
 use atoll_proto::internal::archive::Stanza;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,6 +36,9 @@ pub(super) struct ArchiveState {
     pub(super) required_backup: Option<BackupKind>,
     pub(super) backup_running: bool,
     pub(super) backup_error: Option<String>,
+    /// True from the activation or the end of a base backup until all files have been read.
+    pub(super) is_verification_due: bool,
+    pub(super) verification: Option<ArchiveVerification>,
     /// The latest restore points that are known to be in this server's WAL.
     pub(super) created_points: BTreeSet<RestorePointId>,
     /// The archived restore points that the repository does not list yet.
@@ -45,7 +48,7 @@ pub(super) struct ArchiveState {
 impl ArchiveState {
     /// A backup counts as running until the repository has been read, because one may be due.
     pub(super) fn activating(stanza: Stanza) -> Self {
-        Self { stanza: Some(stanza), backup_running: true, ..Self::default() }
+        Self { stanza: Some(stanza), backup_running: true, is_verification_due: true, ..Self::default() }
     }
 
     pub(super) fn set_listing(&mut self, listing: ArchiveStatus, now_unix_s: i64) {
@@ -67,7 +70,13 @@ impl ArchiveState {
 
     pub(super) fn finish_backup(&mut self, error: Option<String>) {
         self.backup_running = false;
+        self.is_verification_due |= error.is_none();
         self.backup_error = error;
+    }
+
+    /// After a failed backup, each retry would cancel the verification.
+    pub(super) fn may_start_verification(&self) -> bool {
+        self.is_verification_due && !self.backup_running && self.backup_error.is_none()
     }
 
     /// Returns true if a successful backup, which began at `marks_at_start`, follows the whole gap.
@@ -108,6 +117,7 @@ impl ArchiveState {
             backup_error: self.backup_error.clone(),
             backup_age_seconds,
             backup_interval_seconds,
+            verification: self.verification.clone(),
         }
     }
 }

@@ -1,8 +1,7 @@
 //! Verifies the repository's files, without restoring them.
 //!
-//! `pgbackrest verify` checks the checksums. It exits with 0 whatever it finds, and reports
-//! `status: ok` despite a missing manifest or WAL segment. This module therefore reads its report,
-//! and finds missing WAL in the same way as a restore.
+//! `pgbackrest verify` checks the checksums, but does not notice a missing WAL segment. This module
+//! finds missing WAL in the same way as a restore.
 
 use super::{RestoreError, plan, repository};
 use crate::archive::{ArchiveError, with_repository};
@@ -38,9 +37,8 @@ pub async fn verify_repository(config: &AgentConfig) -> Result<Vec<String>, Arch
 }
 
 async fn find_problem(pgbackrest: &PgBackRest, stanza: &Stanza) -> Result<Option<String>, RestoreError> {
-    let report = pgbackrest.run(Some(stanza), &["verify", "--output=text", "--verbose"]).await?;
-    if !is_valid(&report) {
-        return Ok(Some(format!("pgBackRest found invalid or missing files:\n{}", report.trim_end())));
+    if let Some(damaged) = pgbackrest.verify(stanza).await? {
+        return Ok(Some(damaged.to_string()));
     }
 
     // `pgbackrest verify` compares each file with the manifest, so a faithful copy of a corrupt page passes.
@@ -58,21 +56,4 @@ async fn find_problem(pgbackrest: &PgBackRest, stanza: &Stanza) -> Result<Option
     let job = RecoveryJob { attempt: String::new(), stanza: stanza.clone(), target: RecoveryTarget::Latest };
     let plan = plan::plan(&job, &contents)?;
     Ok(plan.has_gap.then(|| format!("WAL segment {} of stanza {stanza} is missing", plan.next_segment)))
-}
-
-fn is_valid(report: &str) -> bool {
-    report.lines().any(|line| line == "status: ok") && !report.contains("status: manifest missing")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn report_is_valid_only_with_an_ok_status_and_all_manifests() {
-        let report = |stanza, backup| format!("stanza: s\nstatus: {stanza}\n  backup: 1F, status: {backup}, total");
-        assert!(is_valid(&report("ok", "valid")) && is_valid(&report("ok", "in-progress")));
-        assert!(!is_valid(&report("error", "invalid")) && !is_valid(&report("ok", "manifest missing")));
-        assert!(!is_valid(""));
-    }
 }

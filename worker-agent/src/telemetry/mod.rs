@@ -41,6 +41,10 @@ pub mod names {
     pub const ARCHIVE_FAILING: &str = "atoll_agent_archive_failing";
     /// Completed WAL segments that are not archived yet.
     pub const ARCHIVE_PENDING_SEGMENTS: &str = "atoll_agent_archive_pending_segments";
+    /// 1 if the archive's last verification failed, else 0.
+    pub const ARCHIVE_VERIFICATION_FAILED: &str = "atoll_agent_archive_verification_failed";
+    /// Unix time at which the archive's last verification ended, or 0.
+    pub const ARCHIVE_VERIFIED_AT: &str = "atoll_agent_archive_verified_at_seconds";
     /// Unix time at which the newest base backup ended, or 0.
     pub const BASE_BACKUP_FINISHED_AT: &str = "atoll_agent_base_backup_finished_at_seconds";
     /// Configured time between base backups.
@@ -207,6 +211,10 @@ pub struct AgentMetrics {
     pub archive_failing: IntGaugeVec,
     /// [`names::ARCHIVE_PENDING_SEGMENTS`] by `stanza`.
     pub archive_pending_segments: IntGaugeVec,
+    /// [`names::ARCHIVE_VERIFICATION_FAILED`] by `stanza`.
+    pub archive_verification_failed: IntGaugeVec,
+    /// [`names::ARCHIVE_VERIFIED_AT`] by `stanza`.
+    pub archive_verified_at: IntGaugeVec,
     /// [`names::BASE_BACKUP_FINISHED_AT`] by `stanza`.
     pub base_backup_finished_at: IntGaugeVec,
     /// [`names::BASE_BACKUP_INTERVAL`] by `stanza`.
@@ -266,6 +274,16 @@ impl AgentMetrics {
             archive_pending_segments: gauge(
                 names::ARCHIVE_PENDING_SEGMENTS,
                 "Completed WAL segments that are not archived yet.",
+                &["stanza"],
+            ),
+            archive_verification_failed: gauge(
+                names::ARCHIVE_VERIFICATION_FAILED,
+                "1 if the archive's last verification failed, else 0.",
+                &["stanza"],
+            ),
+            archive_verified_at: gauge(
+                names::ARCHIVE_VERIFIED_AT,
+                "Unix time at which the archive's last verification ended, or 0.",
                 &["stanza"],
             ),
             base_backup_finished_at: gauge(

@@ -37,6 +37,7 @@ pub(super) fn archive_findings(groups: &[ArchiveHealth]) -> Vec<Finding> {
         findings.extend(corrupt_backup_finding(group));
         findings.extend(lost_backups_finding(group));
         findings.extend(wal_gap_finding(group));
+        findings.extend(verification_finding(group));
         findings.extend(incomplete_finding(group, cluster_archives));
     }
     findings
@@ -156,6 +157,27 @@ fn wal_gap_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Optio
     })
 }
 
+fn verification_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Option<Finding> {
+    let verification = status.as_ref()?.verification.as_ref()?;
+    let problem = verification.problem.as_ref()?;
+
+    let action = if verification.affects_newest_backup {
+        "run `atoll backup base --full` now, because a restore of the newest state may fail. Then check the \
+         repository's storage"
+    } else {
+        "check the repository's storage. Replace damaged files from a copy, and run `atoll backup base` to verify \
+         again. Otherwise a restore to an earlier time may fail until they expire"
+    };
+
+    Some(Finding {
+        severity: if verification.affects_newest_backup { Severity::Error } else { Severity::Warning },
+        code: FindingCode::ArchiveVerificationFailed,
+        subject: format!("group {group}"),
+        detail: format!("the archive of group {group} failed its verification: {problem}"),
+        action: action.to_owned(),
+    })
+}
+
 fn incomplete_finding(health: &ArchiveHealth, cluster_archives: bool) -> Option<Finding> {
     let ArchiveHealth { group, has_data, archives, unarchived_workers, .. } = health;
     let detail = if *archives && !unarchived_workers.is_empty() {
@@ -184,7 +206,7 @@ fn incomplete_finding(health: &ArchiveHealth, cluster_archives: bool) -> Option<
 mod tests {
     use super::*;
     use FindingCode::{ArchiveFailing, ArchiveIncomplete, BaseBackupOld};
-    use atoll_proto::api::archive::BaseBackup;
+    use atoll_proto::api::archive::{ArchiveVerification, BaseBackup};
 
     fn codes(groups: &[ArchiveHealth]) -> Vec<FindingCode> {
         archive_findings(groups).into_iter().map(|finding| finding.code).collect()
@@ -222,6 +244,20 @@ mod tests {
         assert_eq!(severities(&[true], 86_400), Some(Severity::Error));
         assert_eq!(severities(&[true, false], 86_399), Some(Severity::Warning));
         assert_eq!(severities(&[true, false], 86_400), None);
+    }
+
+    #[test]
+    fn failed_verification_is_an_error_only_if_it_affects_the_newest_backup() {
+        let severity = |problem: Option<&str>, affects_newest_backup| {
+            let problem = problem.map(str::to_owned);
+            let verification = Some(ArchiveVerification { finished_unix_s: 1, problem, affects_newest_backup });
+            let status = Some(ArchiveStatus { verification, ..ArchiveStatus::default() });
+            verification_finding(&ArchiveHealth { status, ..ArchiveHealth::default() }).map(|found| found.severity)
+        };
+
+        assert_eq!(severity(None, false), None);
+        assert_eq!(severity(Some("invalid checksum"), false), Some(Severity::Warning));
+        assert_eq!(severity(Some("invalid checksum"), true), Some(Severity::Error));
     }
 
     #[test]

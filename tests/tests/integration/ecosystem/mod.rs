@@ -10,5 +10,6 @@ mod recovery_failures;
 mod recovery_in_progress;
 mod recovery_losses;
 mod recovery_s3;
+mod recovery_verification;
 mod ruvector;
 mod vectorchord;

@@ -79,7 +79,8 @@ async fn deleted_backup_leaves_the_range_and_is_replaced() {
     let overview = wait_until_archived(&client).await;
     let backups = &overview.groups[0].status.as_ref().unwrap().backups;
     assert!(backups.len() == 1 && backups[0].full, "{backups:?}");
-    cluster.finish(&[]).await;
+    // A deletion can coincide with the verification that follows a backup.
+    cluster.finish(&["the archive failed its verification"]).await;
 }
 
 async fn backup_labels(client: &TestClient) -> Vec<String> {

@@ -5,7 +5,7 @@
 use atoll_proto::api::archive::ArchiveOverview;
 use cluster_tests::api::findings;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
-use cluster_tests::cluster::recovery::{read_entries, wait_until_archived, write_entries};
+use cluster_tests::cluster::recovery::{find_segment, read_entries, wait_until_archived, write_entries};
 use cluster_tests::cluster::{sql, standbys};
 use cluster_tests::support::poll;
 use cluster_tests::support::processes::binary_path;
@@ -14,7 +14,6 @@ use jiff::Timestamp;
 use serde_json::json;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::process::Command;
 
@@ -40,7 +39,7 @@ async fn missing_wal_fails_the_restore_until_it_is_replaced() {
     fs::rename(&file, &hidden).unwrap();
     assert_verify_prints(&cluster, 1, &format!("WAL segment {segment} of stanza {stanza} is missing")).await;
     fs::write(&file, "corrupt").unwrap();
-    assert_verify_prints(&cluster, 1, "status: error").await;
+    assert_verify_prints(&cluster, 1, &format!("/{segment}-")).await;
     fs::rename(&hidden, &file).unwrap();
     cluster.destroy(&[]).await;
 
@@ -140,12 +139,4 @@ async fn assert_verify_prints(cluster: &Cluster, exit_code: i32, fragment: &str)
     let output = command.output().await.unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.code() == Some(exit_code) && text.contains(fragment), "{}: {text}", output.status);
-}
-
-/// Searches `directory` recursively for a segment's file, which is named `<segment>-<checksum>.zst`.
-fn find_segment(directory: &Path, segment: &str) -> Option<PathBuf> {
-    fs::read_dir(directory).ok()?.flatten().find_map(|entry| {
-        let is_segment = entry.file_name().to_string_lossy().starts_with(&format!("{segment}-"));
-        if is_segment { Some(entry.path()) } else { find_segment(&entry.path(), segment) }
-    })
 }

@@ -7,9 +7,11 @@ mod conf;
 mod error;
 mod files;
 mod info;
+mod verify;
 
 pub use error::{PgBackRestError, error_message};
 pub use info::{RESTORE_POINT_ANNOTATION_PREFIX, StanzaInfo};
+pub use verify::DamagedFiles;
 
 use crate::config::archive::ArchiveSection;
 use crate::server::account::ServerAccount;
@@ -161,6 +163,19 @@ impl PgBackRest {
         let archive_listing = self.list_files(stanza, "archive").await?;
         StanzaFiles::parse(&backup_listing, &archive_listing)?.apply_to(&mut info, archived);
         Ok(info)
+    }
+
+    /// Reads all of the stanza's files and compares their checksums. Returns `None` if all are valid.
+    /// Missing WAL is not noticed, and a concurrent expiry looks like damage. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the repository or the stanza's records are unreadable.
+    pub async fn verify(&self, stanza: &Stanza) -> Result<Option<DamagedFiles>, PgBackRestError> {
+        let info = self.info(Some(stanza)).await?.pop().unwrap_or_else(|| StanzaInfo::empty(stanza.clone()));
+        let output =
+            self.run(Some(stanza), &["verify", "--output=text", "--verbose", "--log-level-console=info"]).await?;
+        verify::parse(&output, &info)
     }
 
     async fn list_files(&self, stanza: &Stanza, directory: &str) -> Result<String, PgBackRestError> {

@@ -164,6 +164,9 @@ fn describe_problems(archive: &GroupArchive) -> Vec<String> {
     if let Some(error) = &status.backup_error {
         lines.push(format!("the last base backup of group {group} failed: {error}"));
     }
+    if let Some(problem) = status.verification.as_ref().and_then(|verification| verification.problem.as_ref()) {
+        lines.push(format!("the archive of group {group} failed its verification: {problem}"));
+    }
 
     lines
 }
