@@ -690,6 +690,22 @@ tests:
               summary: The archive of the group of w1 has not been verified recently.
               runbook: docs/how-to/runbooks/postgresql.md#atollarchivenotverified
 
+  - name: only the coordinators' slow statements alert
+    interval: 15s
+    input_series:
+      - {series: 'postgres_statement_slow_calls_total{instance="w1",role="coordinator"}', values: "0+3x100"}
+      - {series: 'postgres_statement_slow_calls_total{instance="w2",role="coordinator"}', values: "0+2x100"}
+      - {series: 'postgres_statement_slow_calls_total{instance="w2",role="agent"}', values: "0+9x100"}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: AtollStatementsSlow, exp_alerts: []}
+      - eval_time: 22m
+        alertname: AtollStatementsSlow
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: w1}
+            exp_annotations:
+              summary: PostgreSQL on w1 runs 12 statements per minute that take over 100 ms.
+              runbook: docs/how-to/runbooks/postgresql.md#atollstatementsslow
+
   # Summed over all states, w1 uses 95 of 100 connections and w2 uses 85.
   - name: high connection usage and a long transaction alert
     interval: 15s

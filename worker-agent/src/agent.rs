@@ -351,7 +351,7 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
         worker_name: config.name.to_string(),
         major: install.major,
         archive_file: config.archive.as_ref().map(|_| layout.archive_settings_file()),
-        has_vectorchord: install.has_vectorchord(),
+        preload_libraries: install.preload_libraries(),
         // The data directory may not exist yet.
         disk_bytes: layout.data_dir().ancestors().find_map(disk_space).map(|disk| disk.bytes),
         ..ServerSettings::for_machine(host, port, config.postgres.shared_buffers_mb, fsync, machine)

@@ -316,6 +316,17 @@ groups:
           summary: A transaction on {{ $labels.instance }} has been open for {{ $value | humanizeDuration }}.
           runbook: docs/how-to/runbooks/postgresql.md#atolllongtransaction
 
+      # The agent's index builds and the queries of SQL logins may be slow by design.
+      - alert: AtollStatementsSlow
+        expr: >-
+          60 * sum by (instance) (rate(postgres_statement_slow_calls_total{role="coordinator"}[5m]))
+          > scalar(atoll:threshold{of="slow_statements_per_minute"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: PostgreSQL on {{ $labels.instance }} runs {{ $value | humanize }} statements per minute that take over 100 ms.
+          runbook: docs/how-to/runbooks/postgresql.md#atollstatementsslow
+
       - alert: AtollBufferHitRatioLow
         expr: >-
           atoll:postgres:cache_hit_ratio < scalar(atoll:threshold{of="buffer_hit_ratio"})

@@ -21,6 +21,8 @@ groups:
       # Queries per minute and shard that take over 100 ms. The 100 ms limit is a histogram bucket
       # boundary, selected in records.yml.
       - {record: "atoll:threshold", labels: {of: slow_shard_queries_per_minute}, expr: vector(10)}
+      # The coordinators' calls per minute and worker of statements that average over 100 ms.
+      - {record: "atoll:threshold", labels: {of: slow_statements_per_minute}, expr: vector(10)}
       # A group's relative deviation from the mean. A rebalance corrects deviations above 0.2, so
       # exceeding this value means that no rebalance ran or that none can help.
       - {record: "atoll:threshold", labels: {of: imbalance}, expr: vector(0.3)}

@@ -76,6 +76,7 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
         // Coordinators bind their values. Other roles' statements can contain passwords or entries.
         let statement = format!("alter role {COORDINATOR_ROLE} set log_min_duration_statement = '1s'");
         session.run("enable the logging of slow statements", &statement).await?;
+        session.run("create the extension pg_stat_statements", include_str!("statement_statistics.sql")).await?;
     }
 
     // Only a managed server has a maintenance database, and only a replicated one has this role.

@@ -9,6 +9,7 @@ pub mod namespace_usage;
 pub mod postgres_metrics;
 mod query_load;
 pub mod row_counts;
+mod statement_metrics;
 pub mod table_locks;
 
 use crate::postgres::error::PgError;

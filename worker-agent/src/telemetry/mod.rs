@@ -58,7 +58,7 @@ pub mod names {
 }
 
 /// The metrics that `stats::postgres_metrics` reads from PostgreSQL. Each comes from the query
-/// column with the same name, except `UP` and the disk metrics, which need no query.
+/// column with the same name, except `UP`, the disk metrics and the statement metrics.
 pub(crate) mod postgres {
     use super::{PgMetric, counter, gauge, largest};
 
@@ -105,6 +105,13 @@ pub(crate) mod postgres {
     pub(crate) const CHECKPOINTS: PgMetric = counter("postgres_checkpoints_total", "Checkpoints.", &["reason"]);
     pub(crate) const CHECKPOINT_SECONDS: PgMetric =
         counter("postgres_checkpoint_seconds_total", "Time spent on checkpoints.", &["phase"]);
+
+    pub(crate) const STATEMENT_CALLS: PgMetric =
+        counter("postgres_statement_calls_total", "Successful executions of statements.", &["role"]);
+    pub(crate) const STATEMENT_SLOW_CALLS: PgMetric =
+        counter("postgres_statement_slow_calls_total", "Executions of statements that average over 100 ms.", &["role"]);
+    pub(crate) const STATEMENT_SECONDS: PgMetric =
+        counter("postgres_statement_seconds_total", "Time spent on executing statements.", &["role"]);
 
     pub(crate) const SCANS: PgMetric =
         counter("postgres_scans_total", "Table and index scans started.", &["kind", "method"]);

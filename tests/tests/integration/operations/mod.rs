@@ -14,5 +14,6 @@ mod misconfiguration_findings;
 mod replica_count;
 mod rolling_restart;
 mod schema_drift;
+mod statement_metrics;
 mod table_locks;
 mod tracing;

@@ -24,6 +24,8 @@ const SYSTEM_INSTALL_DIRS: [(&str, &str, &str); 6] = [
     ("/Applications/Postgres.app/Contents/Versions", "", "bin"),
 ];
 
+pub(crate) const STATEMENT_STATISTICS_LIBRARY: &str = "pg_stat_statements";
+
 /// A PostgreSQL installation that includes pgvector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PostgresInstall {
@@ -37,7 +39,17 @@ pub struct PostgresInstall {
 impl PostgresInstall {
     /// Returns true if the installation includes VectorChord, which a server must preload. Blocks.
     pub fn has_vectorchord(&self) -> bool {
-        share_dirs(&self.bin).iter().any(|share| share.join("extension/vchord.control").is_file())
+        self.has_extension("vchord")
+    }
+
+    /// Returns the libraries that a server preloads: those of VectorChord and `pg_stat_statements`, if the
+    /// installation has them. Blocks.
+    pub fn preload_libraries(&self) -> Vec<&'static str> {
+        ["vchord", STATEMENT_STATISTICS_LIBRARY].into_iter().filter(|name| self.has_extension(name)).collect()
+    }
+
+    fn has_extension(&self, name: &str) -> bool {
+        share_dirs(&self.bin).iter().any(|share| share.join(format!("extension/{name}.control")).is_file())
     }
 }
 

@@ -4,6 +4,7 @@
 //! An adopted server reloads the files, and the agent warns about changes that need a restart.
 
 use crate::config::machine::MachineResources;
+use crate::server::install::find::STATEMENT_STATISTICS_LIBRARY;
 use crate::server::roles::{OWNER_ROLE, REPLICA_ROLE};
 use crate::server::tls::{CERTIFICATE_FILE, KEY_FILE};
 use atoll_proto::internal::agent::WORKER_NAME_SETTING;
@@ -33,8 +34,8 @@ pub struct ServerSettings {
     pub major: u32,
     /// The file that sets `archive_command`. If set, the server retains its WAL until it is archived.
     pub archive_file: Option<PathBuf>,
-    /// True if the server preloads VectorChord.
-    pub has_vectorchord: bool,
+    /// The value of `shared_preload_libraries`.
+    pub preload_libraries: Vec<&'static str>,
     /// The size of the data directory's file system. `None` if unknown.
     pub disk_bytes: Option<u64>,
 }
@@ -88,7 +89,7 @@ impl ServerSettings {
             worker_name: String::new(),
             major: 0,
             archive_file: None,
-            has_vectorchord: false,
+            preload_libraries: Vec::new(),
             disk_bytes: None,
         }
     }
@@ -107,7 +108,7 @@ impl ServerSettings {
         let archive = self.archive_file.as_deref().map(archive_conf_lines).unwrap_or_default();
         let wal_limits = self.wal_limit_lines();
         let tls = tls_dir.as_deref().map(tls_conf_lines).unwrap_or_default();
-        let preload = if self.has_vectorchord { "shared_preload_libraries = 'vchord'\n" } else { "" };
+        let preload = self.preload_lines();
         let fsync = if *fsync { "on" } else { "off" };
         let log_dir = quote_conf_value(&log_dir.to_string_lossy());
         let socket_dir = quote_conf_value(&socket_dir.map(directory_list).unwrap_or_default());
@@ -160,6 +161,19 @@ impl ServerSettings {
              {preload}\
              include_if_exists 'atoll.replica.conf'\n"
         )
+    }
+
+    fn preload_lines(&self) -> String {
+        if self.preload_libraries.is_empty() {
+            return String::new();
+        }
+
+        let mut lines = format!("shared_preload_libraries = '{}'\n", self.preload_libraries.join(","));
+        if self.preload_libraries.contains(&STATEMENT_STATISTICS_LIBRARY) {
+            // Utility statements can contain passwords, and each table's DDL would displace a query.
+            lines.push_str("pg_stat_statements.track_utility = off\n");
+        }
+        lines
     }
 
     /// Returns the settings that bound the WAL. On a small disk, checkpoints may use 1/32 of the space,
@@ -327,6 +341,17 @@ mod tests {
         let text = archiving.atoll_conf(Path::new("/x"), None);
         assert!(text.contains("\narchive_mode = on\ninclude_if_exists '/x/a.conf'\n"), "{text}");
         assert!(text.contains("\nmax_slot_wal_keep_size = 16384MB\n"), "{text}");
+    }
+
+    #[test]
+    fn only_installed_libraries_are_preloaded_and_configured() {
+        let text = |preload_libraries| {
+            ServerSettings { preload_libraries, ..settings("127.0.0.1", 32) }.atoll_conf(Path::new("/x"), None)
+        };
+
+        assert!(!text(vec![]).contains("preload") && !text(vec!["vchord"]).contains("pg_stat_statements"));
+        let expected = "= 'vchord,pg_stat_statements'\npg_stat_statements.track_utility = off\n";
+        assert!(text(vec!["vchord", "pg_stat_statements"]).contains(expected));
     }
 
     #[test]

@@ -19,6 +19,7 @@ use crate::state::issues::IssueSource;
 use crate::state::worker::WorkerContext;
 use crate::stats::is_full_scan_due;
 use crate::stats::query_load::QueryLoadMeter;
+use crate::stats::statement_metrics::StatementMeter;
 use crate::telemetry::{PgMetric, PgSample, postgres};
 use aggregation::{ObjectAggregator, ObjectSample};
 use atoll_common::{FailureStreak, log_failure};
@@ -95,6 +96,7 @@ struct MetricsCollector {
     /// The server's share of the machine.
     machine_share: MachineResources,
     query_load: QueryLoadMeter,
+    statements: StatementMeter,
     /// `None` if the last collection failed.
     full_scan: Option<FullScan>,
     /// The queries whose last run failed.
@@ -138,6 +140,9 @@ impl MetricsCollector {
         let session = self.idle_connection.take(worker, STATEMENT_TIMEOUT).await?;
         samples.extend(self.read_samples(&session, &for_version(version)).await?);
 
+        let statement_samples = self.statements.collect(&session).await;
+        samples.extend(self.tolerate_failure("read pg_stat_statements", statement_samples)?.unwrap_or_default());
+
         if let Some(scan) = recent {
             samples.extend_from_slice(&scan.samples);
             self.full_scan = Some(scan);
@@ -161,32 +166,45 @@ impl MetricsCollector {
     async fn read_samples(&mut self, session: &PgSession, queries: &[MetricsQuery]) -> Result<Vec<PgSample>, PgError> {
         let mut samples = Vec::new();
         for query in queries {
-            match session.query(query.operation, query.sql, &[]).await {
-                Ok(rows) => {
-                    self.failing.remove(query.operation);
-                    samples.extend(self.samples_from_rows(query, &rows));
-                }
-                Err(error) if error.is_connection_unusable() => return Err(error),
-                // The user of an external server need not have `pg_monitor`, so this is no warning.
-                Err(error) if error.is_permission_denied() => {
-                    if self.denied.insert(query.operation) {
-                        tracing::info!(
-                            error = error_chain(&error),
-                            operation = query.operation,
-                            "failed to collect some PostgreSQL metrics: grant `pg_monitor` to the agent's user"
-                        );
-                    }
-                }
-                Err(error) => {
-                    let operation = query.operation;
-                    let error = error_chain(&error);
-                    let failures = self.failing.entry(operation).or_default();
-                    log_failure!(failures, error, operation, "failed to collect some PostgreSQL metrics");
-                }
+            let result = session.query(query.operation, query.sql, &[]).await;
+            if let Some(rows) = self.tolerate_failure(query.operation, result)? {
+                samples.extend(self.samples_from_rows(query, &rows));
             }
         }
 
         Ok(samples)
+    }
+
+    /// Logs a query's failure and returns `None`. Fails only if the connection is unusable.
+    fn tolerate_failure<T>(
+        &mut self,
+        operation: &'static str,
+        result: Result<T, PgError>,
+    ) -> Result<Option<T>, PgError> {
+        match result {
+            Ok(output) => {
+                self.failing.remove(operation);
+                return Ok(Some(output));
+            }
+            Err(error) if error.is_connection_unusable() => return Err(error),
+            // The user of an external server need not have `pg_monitor`, so this is no warning.
+            Err(error) if error.is_permission_denied() => {
+                if self.denied.insert(operation) {
+                    tracing::info!(
+                        error = error_chain(&error),
+                        operation,
+                        "failed to collect some PostgreSQL metrics: grant `pg_monitor` to the agent's user"
+                    );
+                }
+            }
+            Err(error) => {
+                let error = error_chain(&error);
+                let failures = self.failing.entry(operation).or_default();
+                log_failure!(failures, error, operation, "failed to collect some PostgreSQL metrics");
+            }
+        }
+
+        Ok(None)
     }
 
     fn samples_from_rows(&mut self, query: &MetricsQuery, rows: &[Row]) -> Vec<PgSample> {

@@ -18,6 +18,9 @@ use tokio_postgres::{Client, NoTls, types::Type};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// These metrics need `pg_stat_statements`, which an installation may lack. An integration test covers them.
+const STATEMENT_METRIC_PREFIX: &str = "postgres_statement_";
+
 /// Returns the PostgreSQL samples from the agent's `/metrics`, keyed by metric name and labels.
 async fn scrape(agent: &RunningAgent) -> Vec<(String, f64)> {
     let Some((_, body)) = request::send("GET", &format!("{}/metrics", agent.url), None, None).await else {
@@ -25,7 +28,8 @@ async fn scrape(agent: &RunningAgent) -> Vec<(String, f64)> {
         return Vec::new();
     };
     let text = String::from_utf8(body.to_vec()).unwrap();
-    let samples = text.lines().filter(|line| line.starts_with("postgres_"));
+    let samples =
+        text.lines().filter(|line| line.starts_with("postgres_") && !line.starts_with(STATEMENT_METRIC_PREFIX));
     samples
         .map(|line| line.rsplit_once(' ').unwrap())
         .map(|(key, value)| (key.to_owned(), value.parse().unwrap()))
@@ -59,7 +63,7 @@ fn documented_metrics() -> Vec<(String, Vec<String>)> {
         let cells: Vec<&str> = line.split('|').collect();
         (code_spans(cells[1]).remove(0), code_spans(cells[3]))
     });
-    rows.collect()
+    rows.filter(|(name, _)| !name.starts_with(STATEMENT_METRIC_PREFIX)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
