@@ -4,6 +4,7 @@
 #   balancer      HAProxy
 #   embedder      the embedder of `atoll dev`, for text searches of the sample
 #   prometheus    Prometheus with Atoll's rules
+#   node-exporter the host's CPU, memory and disk metrics
 #
 # The build context is the repository root. This file must also build without BuildKit, so it uses
 # no cache mounts.
@@ -167,3 +168,16 @@ EXPOSE 9090
 HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["healthy", "9090", "/-/ready", "Ready"]
 ENTRYPOINT ["prometheus", "--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/var/lib/prometheus"]
 CMD ["--storage.tsdb.retention.time=15d"]
+
+FROM ${BASE_IMAGE} AS node-exporter
+ARG NODE_EXPORTER_PACKAGE=prometheus-node-exporter
+RUN printf '#!/bin/sh\nexit 101\n' > /usr/sbin/policy-rc.d && chmod 0755 /usr/sbin/policy-rc.d \
+    && apt-get update \
+    && apt-get install --yes --no-install-recommends $NODE_EXPORTER_PACKAGE \
+    && rm -rf /var/lib/apt/lists/*
+COPY deploy/healthy /usr/local/bin/
+RUN chmod 0755 /usr/local/bin/healthy
+USER prometheus
+EXPOSE 9100
+HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["healthy", "9100", "/metrics", "node_exporter_build_info"]
+ENTRYPOINT ["prometheus-node-exporter"]

@@ -20,6 +20,7 @@ x-build-arguments: &build-arguments
   POSTGRES_PACKAGES: ${POSTGRES_PACKAGES}
   HAPROXY_PACKAGE: ${HAPROXY_PACKAGE}
   PROMETHEUS_PACKAGE: ${PROMETHEUS_PACKAGE}
+  NODE_EXPORTER_PACKAGE: ${NODE_EXPORTER_PACKAGE}
   CARGO_PROFILE: ${ATOLL_CARGO_PROFILE}
 
 x-container-defaults: &container-defaults
@@ -271,6 +272,30 @@ services:
     networks: [clients, cluster]
     ports: ["${ATOLL_ADDRESS}:${ATOLL_PROMETHEUS_PORT}:9090"]
     volumes: ["prometheus:/var/lib/prometheus"]
+    depends_on: [node-exporter]
+
+  # Exports the Docker host's CPU, memory and disk metrics, which a container can read without any
+  # privilege. Its empty volume reveals the file system that holds the other volumes.
+  node-exporter:
+    <<: *container-defaults
+    profiles: [monitoring]
+    image: atoll-node-exporter:${ATOLL_TAG}
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
+      target: node-exporter
+      args: *build-arguments
+    hostname: node-exporter
+    mem_limit: ${ATOLL_NODE_EXPORTER_MEMORY}
+    command:
+      - --collector.disable-defaults
+      - --collector.cpu
+      - --collector.meminfo
+      - --collector.diskstats
+      - --collector.filesystem
+      - --collector.filesystem.mount-points-include=^/docker-volumes
+    networks: [cluster]
+    volumes: ["node-exporter:/docker-volumes"]
 
   # Grafana allows anonymous, read-only access. Login is disabled.
   grafana:
@@ -312,4 +337,5 @@ volumes:
   worker-6: {}
   embedder: {}
   prometheus: {}
+  node-exporter: {}
   grafana: {}

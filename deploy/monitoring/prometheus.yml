@@ -1,4 +1,4 @@
-# Prometheus configuration for deploy/compose.yaml. Scrapes coordinators and agents by service name.
+# Prometheus configuration for deploy/compose.yaml. Scrapes each target by its service name.
 
 global:
   scrape_interval: 15s
@@ -26,3 +26,7 @@ scrape_configs:
         regex: (.+)
         replacement: ${1}:7800
         target_label: instance
+
+  - job_name: atoll-host
+    static_configs:
+      - targets: [node-exporter:9100]

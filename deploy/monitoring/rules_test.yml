@@ -889,3 +889,69 @@ tests:
             exp_annotations:
               summary: Standby w5 of group g2 lags by 15s.
               runbook: docs/how-to/runbooks/replication.md#atollstandbylaghigh
+
+  - name: a busy host alerts, and one that waits for its disk does not
+    interval: 1m
+    input_series:
+      - {series: 'node_cpu_seconds_total{job="atoll-host",instance="h1",cpu="0",mode="idle"}', values: "0x20"}
+      - {series: 'node_cpu_seconds_total{job="atoll-host",instance="h1",cpu="1",mode="idle"}', values: "0+12x20"}
+      - {series: 'node_cpu_seconds_total{job="atoll-host",instance="h2",cpu="0",mode="idle"}', values: "0+6x20"}
+      - {series: 'node_cpu_seconds_total{job="atoll-host",instance="h2",cpu="0",mode="iowait"}', values: "0+12x20"}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: AtollHostCpuHigh, exp_alerts: []}
+      - eval_time: 18m
+        alertname: AtollHostCpuHigh
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: h1}
+            exp_annotations:
+              summary: The CPUs of h1 are 90% busy.
+              runbook: docs/how-to/runbooks/workers.md#atollhostcpuhigh
+
+  - name: a host with little memory or without a scrape alerts
+    interval: 1m
+    input_series:
+      - {series: 'node_memory_MemAvailable_bytes{job="atoll-host",instance="h1"}', values: "5x10"}
+      - {series: 'node_memory_MemTotal_bytes{job="atoll-host",instance="h1"}', values: "100x10"}
+      - {series: 'node_memory_MemAvailable_bytes{job="atoll-host",instance="h2"}', values: "15x10"}
+      - {series: 'node_memory_MemTotal_bytes{job="atoll-host",instance="h2"}', values: "100x10"}
+      - {series: 'up{job="atoll-host",instance="h2"}', values: "1x10"}
+      - {series: 'up{job="atoll-host",instance="h3"}', values: "0x10"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: AtollHostMemoryLow, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AtollHostMemoryLow
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: h1}
+            exp_annotations:
+              summary: Only 5% of the memory of h1 is available.
+              runbook: docs/how-to/runbooks/workers.md#atollhostmemorylow
+      - {eval_time: 4m, alertname: AtollHostNotScraped, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AtollHostNotScraped
+        exp_alerts:
+          - exp_labels: {severity: warning, job: atoll-host, instance: h3}
+            exp_annotations:
+              summary: node_exporter on h3 cannot be scraped.
+              runbook: docs/how-to/runbooks/workers.md#atollhostnotscraped
+
+  - name: a host's full disk alerts, unless it is read-only
+    interval: 1m
+    input_series:
+      - {series: 'node_filesystem_avail_bytes{job="atoll-host",instance="h1",mountpoint="/",fstype="ext4"}', values: "5x10"}
+      - {series: 'node_filesystem_size_bytes{job="atoll-host",instance="h1",mountpoint="/",fstype="ext4"}', values: "100x10"}
+      - {series: 'node_filesystem_readonly{job="atoll-host",instance="h1",mountpoint="/",fstype="ext4"}', values: "0x10"}
+      - {series: 'node_filesystem_avail_bytes{job="atoll-host",instance="h1",mountpoint="/data",fstype="ext4"}', values: "15x10"}
+      - {series: 'node_filesystem_size_bytes{job="atoll-host",instance="h1",mountpoint="/data",fstype="ext4"}', values: "100x10"}
+      - {series: 'node_filesystem_readonly{job="atoll-host",instance="h1",mountpoint="/data",fstype="ext4"}', values: "0x10"}
+      - {series: 'node_filesystem_avail_bytes{job="atoll-host",instance="h1",mountpoint="/media",fstype="ext4"}', values: "0x10"}
+      - {series: 'node_filesystem_size_bytes{job="atoll-host",instance="h1",mountpoint="/media",fstype="ext4"}', values: "100x10"}
+      - {series: 'node_filesystem_readonly{job="atoll-host",instance="h1",mountpoint="/media",fstype="ext4"}', values: "1x10"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: AtollHostDiskFilling, exp_alerts: []}
+      - eval_time: 6m
+        alertname: AtollHostDiskFilling
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: h1, mountpoint: /}
+            exp_annotations:
+              summary: The file system / on h1 has 5% free space.
+              runbook: docs/how-to/runbooks/workers.md#atollhostdiskfilling

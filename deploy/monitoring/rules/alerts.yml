@@ -386,3 +386,35 @@ groups:
         annotations:
           summary: Standby {{ $labels.worker }} of group {{ $labels.group }} lags by {{ $value | humanizeDuration }}.
           runbook: docs/how-to/runbooks/replication.md#atollstandbylaghigh
+
+      - alert: AtollHostNotScraped
+        expr: up{job="atoll-host"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: node_exporter on {{ $labels.instance }} cannot be scraped.
+          runbook: docs/how-to/runbooks/workers.md#atollhostnotscraped
+
+      - alert: AtollHostCpuHigh
+        expr: atoll:host:cpu_used_ratio > scalar(atoll:threshold{of="host_cpu_used"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The CPUs of {{ $labels.instance }} are {{ $value | humanizePercentage }} busy.
+          runbook: docs/how-to/runbooks/workers.md#atollhostcpuhigh
+
+      - alert: AtollHostMemoryLow
+        expr: atoll:host:memory_available_ratio < scalar(atoll:threshold{of="host_memory_available"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Only {{ $value | humanizePercentage }} of the memory of {{ $labels.instance }} is available.
+          runbook: docs/how-to/runbooks/workers.md#atollhostmemorylow
+
+      - alert: AtollHostDiskFilling
+        expr: atoll:host:disk_free_ratio < scalar(atoll:threshold{of="host_disk_free"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The file system {{ $labels.mountpoint }} on {{ $labels.instance }} has {{ $value | humanizePercentage }} free space.
+          runbook: docs/how-to/runbooks/workers.md#atollhostdiskfilling

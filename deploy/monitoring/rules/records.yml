@@ -71,3 +71,13 @@ groups:
         expr: >-
           1 - sum by (instance) (rate(postgres_scans_total{kind="entries",method="heap"}[5m]))
           / sum by (instance) (rate(postgres_scans_total{kind="entries"}[5m]))
+
+      # The machines, from node_exporter. A CPU that waits for I/O counts as idle.
+      - record: atoll:host:cpu_used_ratio
+        expr: 1 - avg by (instance) (sum by (instance, cpu) (rate(node_cpu_seconds_total{job="atoll-host",mode=~"idle|iowait"}[5m])))
+      - record: atoll:host:memory_available_ratio
+        expr: max by (instance) (node_memory_MemAvailable_bytes{job="atoll-host"} / node_memory_MemTotal_bytes)
+      - record: atoll:host:disk_free_ratio
+        expr: >-
+          min by (instance, mountpoint) (node_filesystem_avail_bytes{job="atoll-host",fstype!~"tmpfs|ramfs"}
+          / node_filesystem_size_bytes and node_filesystem_readonly == 0)

@@ -55,3 +55,7 @@ groups:
       - {record: "atoll:threshold", labels: {of: certificate_remaining_seconds}, expr: vector(1209600)}
       # The replay lag of a group's standby, in seconds.
       - {record: "atoll:threshold", labels: {of: standby_lag}, expr: vector(10)}
+      # A machine's busy share of CPU time, and its minimum shares of available memory and disk space.
+      - {record: "atoll:threshold", labels: {of: host_cpu_used}, expr: vector(0.8)}
+      - {record: "atoll:threshold", labels: {of: host_memory_available}, expr: vector(0.1)}
+      - {record: "atoll:threshold", labels: {of: host_disk_free}, expr: vector(0.1)}
