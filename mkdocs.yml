@@ -83,6 +83,7 @@ nav:
           - how-to/tune-recall.md
           - how-to/vectorchord.md
           - how-to/event-log.md
+          - how-to/partition.md
           - how-to/sql.md
           - how-to/sql-link.md
           - how-to/benchmark.md
