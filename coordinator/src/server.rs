@@ -203,7 +203,7 @@ async fn serve_until(
     let restore = RestoreDriver::new(&config, &options.restore)?;
     let settings = raft_settings(&config, &options, &credentials, restore.is_requested());
     let starting = Box::pin(start_catalog(settings, restore.clone()));
-    let router = http::routes::internal::startup_router(restore.clone(), credentials.cluster.clone());
+    let router = http::routes::internal::startup_router(&config, restore.clone(), credentials.cluster.clone());
     // Respond to other coordinators immediately, because they may be starting too and waiting for
     // this one.
     let mut starting = Box::pin(http::serve_while(&mut internal, router, starting, timeouts));
@@ -370,8 +370,8 @@ fn pool_settings(config: &Config, credentials: &Credentials) -> Result<PoolSetti
 }
 
 fn raft_settings(config: &Config, options: &ServeOptions, credentials: &Credentials, restores: bool) -> RaftSettings {
-    let ClusterSettings { bootstrap, shards, initial_groups, replicas, .. } = config.cluster;
-    let first_start = if !bootstrap {
+    let ClusterSettings { shards, initial_groups, replicas, .. } = config.cluster;
+    let first_start = if !config.may_bootstrap() {
         FirstStart::Join(config.cluster.join.clone())
     } else if restores {
         FirstStart::Restore
@@ -382,6 +382,7 @@ fn raft_settings(config: &Config, options: &ServeOptions, credentials: &Credenti
     RaftSettings {
         data_dir: config.cluster.data_dir.clone(),
         first_start,
+        bootstrap_peers: config.cluster.join.clone(),
         force_new_cluster_after: options.force_new_cluster.then_some(FORCE_NEW_CLUSTER_DELAY),
         secret: credentials.cluster.clone(),
         tls: credentials.peers.clone(),

@@ -38,8 +38,13 @@ impl TestServer {
     /// Starts a coordinator. The arguments are TOML fields for the `server`, `cluster` and `limits`
     /// tables. `server_settings` must be empty or start with a comma.
     async fn start_with(server_settings: &str, cluster: &str, limits: &str) -> Self {
+        Self::start_on(ReservedPort::reserve(), server_settings, cluster, limits).await
+    }
+
+    /// Like [`Self::start_with`], with `internal` as the internal listener's port.
+    async fn start_on(internal: ReservedPort, server_settings: &str, cluster: &str, limits: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (public, internal) = (ReservedPort::reserve(), ReservedPort::reserve());
+        let public = ReservedPort::reserve();
         let path = dir.path();
         std::fs::write(path.join("secret"), "test secret").unwrap();
         let text = format!(
@@ -129,10 +134,31 @@ impl TestServer {
         read_response(self.send(&text).await).await
     }
 
-    async fn stop(self) {
+    /// Waits until the cluster has 3 voters that are all up, and returns the cluster's description.
+    async fn wait_for_three_voters(&self) -> Value {
+        eventually("the cluster has 3 voters", async || {
+            let response = self.request("GET", "/v1/admin/cluster", "", "").await;
+            let info = response.json();
+
+            let coordinators = info["coordinators"].as_array().into_iter().flatten();
+            let voters = coordinators.filter(|coordinator| coordinator["role"] == "voter" && coordinator["up"] == true);
+            if voters.count() == 3 { Ok(info) } else { Err(response.text) }
+        })
+        .await
+    }
+
+    /// Stops the coordinator, deletes its data, and returns its internal port.
+    async fn stop(self) -> ReservedPort {
         self.stop.send(()).unwrap();
         timeout(TEST_TIMEOUT, self.task).await.expect("the coordinator stops in time").unwrap().unwrap();
+        self.internal
     }
+}
+
+/// Returns the `cluster` settings that coordinators with these internal ports can share.
+fn shared_settings(ports: &[ReservedPort]) -> String {
+    let urls: Vec<String> = ports.iter().map(|port| format!("http://{}", port.address)).collect();
+    format!("bootstrap = true, join = {urls:?}")
 }
 
 /// Reads until the coordinator closes the connection. The text is converted to lowercase.
@@ -407,4 +433,19 @@ async fn new_worker_cannot_claim_the_server_of_a_running_worker() {
     first.state.lock().unwrap().worker = None;
     client.post::<RegistrationResponse>(&internal, REGISTER_PATH, &registration, deadline()).await.unwrap();
     server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_configuration_creates_a_cluster_only_once_every_coordinator_has_responded() {
+    let ports = [(); 3].map(|()| ReservedPort::reserve());
+    let settings = shared_settings(&ports);
+    let [first_port, second_port, third_port] = ports;
+
+    let first = TestServer::start_on(first_port, "", &settings, "").await;
+    let second = TestServer::start_on(second_port, "", &settings, "").await;
+    first.request("GET", "/readyz", "", "").await.expect(503, "has not joined");
+    second.request("GET", "/readyz", "", "").await.expect(503, "has not joined");
+
+    let third = TestServer::start_on(third_port, "", &settings, "").await;
+    third.wait_for_three_voters().await;
 }

@@ -4,6 +4,7 @@
 //! - [`CatalogNode`] is the handle for reading the routing table, proposing commands and changing
 //!   the membership. [`LeaderTasks`] runs background tasks on the leader.
 //! - `start` opens the data directory and starts Raft. `address` handles changed addresses.
+//! - `first_start` creates or joins a cluster if the data directory is empty.
 //! - `rejoin` has the safety checks for a restart, and `--force-new-cluster`.
 //! - `comparison` stops all changes while the workers may have a newer catalog.
 //! - `propose` sends commands to the leader. `membership` adds and removes coordinators.
@@ -13,6 +14,7 @@
 
 mod address;
 mod comparison;
+mod first_start;
 mod leader_tasks;
 mod membership;
 mod membership_status;
@@ -30,6 +32,7 @@ mod types;
 mod node_tests;
 
 pub use comparison::SharedComparison;
+pub use first_start::lacks_identity;
 pub use leader_tasks::LeaderTasks;
 pub use membership::{MembershipError, REMOVE_PATH, RemoveCoordinatorRequest, RequestOrigin};
 pub use network::{APPEND_PATH, SNAPSHOT_PATH, VOTE_PATH};

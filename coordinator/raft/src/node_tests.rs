@@ -48,6 +48,7 @@ async fn start(dir: &Path, id: u64, vote: Vote, voters: Vec<BTreeSet<u64>>, inte
     let settings = RaftSettings {
         data_dir: dir.to_path_buf(),
         first_start: FirstStart::Join(Vec::new()),
+        bootstrap_peers: Vec::new(),
         force_new_cluster_after: None,
         secret: ClusterSecret::new("test secret"),
         tls: None,

@@ -6,6 +6,7 @@
 //! must not vote again.
 
 use super::comparison::SharedComparison;
+use super::first_start::{FIRST_ID, IDENTITY_FILE, obtain_identity};
 use super::membership_status::RemovalDetector;
 use super::network::HttpNetworkFactory;
 use super::node::{CatalogNode, NodeState};
@@ -18,12 +19,12 @@ use super::storage::snapshot_file::ReadSnapshotError;
 use super::storage::state_machine::{AppliedWatch, CatalogStateMachine};
 use super::types::{Raft, RaftMember, RaftMetrics, StorageError};
 use atoll_common::http::client::InternalClient;
-use atoll_common::{ClusterSecret, FailureStreak, PeerTls, Reloadable, log_failure};
+use atoll_common::{ClusterSecret, PeerTls, Reloadable};
 use atoll_core::catalog::{CatalogCommand, CommandOutcome, CommandRejection};
+use atoll_proto::CoordinatorId;
 use atoll_proto::internal::catalog_history::TimelineId;
-use atoll_proto::internal::join::{JOIN_PATH, JoinRequest, JoinResponse};
+use atoll_proto::internal::join::JoinRequest;
 use atoll_proto::internal::replication::FailoverTiming;
-use atoll_proto::{CoordinatorId, error_chain};
 use futures::future::BoxFuture;
 use openraft::error::{InitializeError, RaftError};
 use openraft::{Config, ServerState, SnapshotPolicy};
@@ -35,12 +36,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Timeout for one join request.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for committing a new cluster's first command, which involves no other node.
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -50,6 +48,9 @@ pub struct RaftSettings {
     /// The data directory, which is locked while the node runs.
     pub data_dir: PathBuf,
     pub first_start: FirstStart,
+    /// Internal base URLs of the coordinators that must all lack an identity before `first_start` creates
+    /// a cluster. If one of them is in a cluster, this coordinator joins that cluster instead.
+    pub bootstrap_peers: Vec<String>,
     /// Set by `--force-new-cluster`: if no peer responds within this time, remove all peers and
     /// continue as the only member.
     pub force_new_cluster_after: Option<Duration>,
@@ -63,6 +64,20 @@ pub struct RaftSettings {
     pub internal: String,
     /// Determines the heartbeat interval and the election timeouts.
     pub timing: FailoverTiming,
+}
+
+impl RaftSettings {
+    /// Returns the internal base URLs of the other configured coordinators.
+    fn seed_urls(&self) -> Vec<String> {
+        let urls = match &self.first_start {
+            FirstStart::Join(urls) => urls,
+            FirstStart::Bootstrap { .. } | FirstStart::Restore => &self.bootstrap_peers,
+        };
+
+        // All coordinators may share one configuration. A join request to itself would only wait for a
+        // leader.
+        urls.iter().filter(|url| **url != self.internal).cloned().collect()
+    }
 }
 
 /// The action to take if the data directory is empty. On later starts, `Bootstrap` only resumes an
@@ -86,7 +101,7 @@ pub enum FirstStart {
 
 /// The end of the error messages for a coordinator whose data directory must not be reused.
 pub const REJOIN_HINT: &str =
-    "join it as a new coordinator with cluster.join (not cluster.bootstrap, which creates a separate cluster)";
+    "join it as a new coordinator with cluster.join (cluster.bootstrap alone creates a separate cluster)";
 /// The advice for a damaged data directory that may hold the only copy of the catalog.
 const ONLY_COPY_HINT: &str =
     "if it is the only coordinator, keep the directory, and restore the missing file or the directory from a backup";
@@ -167,18 +182,21 @@ impl CatalogNode {
         Box::pin(Self::open_and_start(settings))
     }
 
+    /// Returns true if this coordinator created its cluster, and false if it joined it.
+    pub fn has_created_cluster(&self) -> bool {
+        self.id() == FIRST_ID
+    }
+
     async fn open_and_start(settings: RaftSettings) -> Result<Self, RaftStartError> {
-        let RaftSettings { data_dir, mut first_start, force_new_cluster_after, secret, tls, http, internal, timing } =
-            settings;
-        if let FirstStart::Join(seed_urls) = &mut first_start {
-            // All coordinators may share one configuration. A join request to itself would only
-            // wait for a leader.
-            seed_urls.retain(|url| *url != internal);
-        }
+        let seed_urls = settings.seed_urls();
+        let RaftSettings {
+            data_dir, first_start, force_new_cluster_after, secret, tls, http, internal, timing, ..
+        } = settings;
+        let may_create = !matches!(first_start, FirstStart::Join(_));
 
         std::fs::create_dir_all(&data_dir)
             .map_err(|source| RaftStartError::DataDir { path: data_dir.clone(), source })?;
-        let identity_path = data_dir.join("identity.json");
+        let identity_path = data_dir.join(IDENTITY_FILE);
         let stored_identity = CoordinatorIdentity::read(&identity_path)?;
         let mut storage = RaftStorage::open(&data_dir, stored_identity.as_ref())?;
 
@@ -195,7 +213,8 @@ impl CatalogNode {
         let identity = match stored_identity {
             Some(identity) => identity,
             None => {
-                let identity = new_identity(&first_start, &client, &local_member).await;
+                let request = JoinRequest { http: local_member.http.clone(), internal: local_member.internal.clone() };
+                let identity = obtain_identity(&client, &seed_urls, &request, may_create).await;
                 identity.write(&identity_path)?;
                 identity
             }
@@ -226,11 +245,10 @@ impl CatalogNode {
             persisted.step_down(&mut storage.log, id).await.map_err(storage_error)?;
         }
 
-        let seed_urls = if let FirstStart::Join(seed_urls) = &first_start { seed_urls.clone() } else { Vec::new() };
         let node = Self::start_raft(identity, storage, client, seed_urls, timing).await?;
         node.reconcile_addresses(&local_member).await;
 
-        if id == FIRST_ID && !matches!(first_start, FirstStart::Join(_)) {
+        if id == FIRST_ID && may_create {
             node.init_membership(local_member.clone()).await?;
         }
         if let FirstStart::Bootstrap { shard_count, initial_groups, replicas } = first_start
@@ -393,49 +411,6 @@ impl RaftStorage {
             None if !self.log.is_pristine() || last_applied.is_some() => Err(RaftStartError::IdentityMissing { path }),
             Some(_) | None => Ok(()),
         }
-    }
-}
-
-/// The ID of the coordinator that bootstraps the cluster.
-const FIRST_ID: CoordinatorId = CoordinatorId(1);
-
-/// Creates a new cluster's ID, or obtains the cluster and coordinator IDs from a member.
-async fn new_identity(
-    first_start: &FirstStart,
-    client: &InternalClient,
-    local_member: &RaftMember,
-) -> CoordinatorIdentity {
-    match first_start {
-        FirstStart::Bootstrap { .. } | FirstStart::Restore => {
-            let cluster_id = format!("{:032x}", rand::random::<u128>());
-            tracing::info!(cluster_id, "creating a new cluster");
-            CoordinatorIdentity::new(cluster_id, FIRST_ID)
-        }
-        FirstStart::Join(seed_urls) => {
-            if seed_urls.is_empty() {
-                tracing::warn!("cannot join a cluster: cluster.join lists no other coordinator");
-            }
-
-            let request = JoinRequest { http: local_member.http.clone(), internal: local_member.internal.clone() };
-            let response = join(client, seed_urls, &request).await;
-            CoordinatorIdentity::new(response.cluster_id, response.id)
-        }
-    }
-}
-
-/// Sends `request` to each seed in turn until one accepts it.
-async fn join(client: &InternalClient, seed_urls: &[String], request: &JoinRequest) -> JoinResponse {
-    let mut failures = FailureStreak::default();
-    loop {
-        for url in seed_urls {
-            let error = match client.post(url, JOIN_PATH, request, Instant::now() + JOIN_TIMEOUT).await {
-                Ok(response) => return response,
-                Err(error) => error,
-            };
-            log_failure!(failures, error_chain(&error), "cannot join the cluster yet");
-        }
-
-        sleep(JOIN_RETRY_DELAY).await;
     }
 }
 

@@ -141,11 +141,13 @@ pub struct HttpServerSettings {
 pub struct ClusterSettings {
     /// Directory for the coordinator's identity, Raft log and snapshots.
     pub data_dir: PathBuf,
-    /// Create a new cluster if `data_dir` contains none. Set this on exactly one coordinator.
+    /// Create a new cluster if `data_dir` contains none. Without `join`, set this on exactly one
+    /// coordinator. With `join`, only the first coordinator in that list creates a cluster, and only after
+    /// all the others have reported an empty `data_dir`.
     #[serde(default)]
     pub bootstrap: bool,
-    /// Internal URLs of coordinators through which to join the cluster. Set this on every
-    /// coordinator that does not bootstrap.
+    /// Internal URLs of coordinators through which to join the cluster. Required without `bootstrap`. With
+    /// `bootstrap`, it must list all coordinators, in the same order on each.
     #[serde(default)]
     pub join: Vec<String>,
     /// Number of shards in a new cluster: 1 to 9,999. `atoll shard resize` adds more later.
@@ -362,6 +364,11 @@ impl Config {
     pub fn internal_url(&self) -> String {
         let HttpServerSettings { internal_advertise, internal_listen, .. } = &self.server;
         internal_advertise.clone().unwrap_or_else(|| format!("{}://{internal_listen}", scheme(self.tls.is_some())))
+    }
+
+    /// Returns whether this is the one coordinator that may create the cluster.
+    pub(crate) fn may_bootstrap(&self) -> bool {
+        self.cluster.bootstrap && self.cluster.join.first().is_none_or(|first| *first == self.internal_url())
     }
 
     /// Returns whether the API must be protected by API keys: it listens on a non-loopback address,

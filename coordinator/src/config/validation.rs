@@ -84,12 +84,13 @@ impl Config {
         let cluster = &self.cluster;
         let internal = scheme(self.tls.is_some());
 
-        if cluster.bootstrap != cluster.join.is_empty() {
-            return invalid(
-                "cluster.join",
-                "specify either cluster.bootstrap = true (first coordinator) or cluster.join (all others); if \
-                 the first coordinator lost its data, replace bootstrap with join",
-            );
+        if !cluster.bootstrap && cluster.join.is_empty() {
+            return invalid("cluster.join", "list the coordinators to join, or set cluster.bootstrap = true");
+        }
+        if cluster.bootstrap && !cluster.join.is_empty() && !cluster.join.contains(&self.internal_url()) {
+            let detail =
+                format!("must list this coordinator as {:?}, because cluster.bootstrap is set", self.internal_url());
+            return invalid("cluster.join", &detail);
         }
         if let Some(detail) = cluster.join.iter().find_map(|url| validate_base_url(url, internal, "tls").err()) {
             return invalid("cluster.join", &detail);

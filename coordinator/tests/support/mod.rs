@@ -125,6 +125,7 @@ pub fn settings(dir: &Path, internal: &str, first_start: FirstStart) -> RaftSett
         tls: None,
         data_dir: dir.to_path_buf(),
         first_start,
+        bootstrap_peers: Vec::new(),
         force_new_cluster_after: None,
         secret: secret(),
         http: format!("{internal}/http"),

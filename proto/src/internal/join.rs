@@ -12,6 +12,10 @@ pub const JOIN_PATH: &str = "/internal/v1/coordinators/join";
 /// to voter.
 pub const READY_PATH: &str = "/internal/v1/coordinators/ready";
 
+/// `GET` returns the coordinator's internal base URL if it has no identity, and otherwise `null` or an
+/// error. Only a starting coordinator serves this path.
+pub const UNJOINED_PATH: &str = "/internal/v1/coordinators/unjoined";
+
 /// A new coordinator's request for an ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {

@@ -90,11 +90,11 @@ impl RestoreDriver {
         let cluster = &config.cluster;
         let is_explicit = flags.target.is_some();
         let mut target = flags.target.as_ref().or(cluster.restore_to.as_ref());
-        if !cluster.bootstrap && is_explicit {
+        if !config.may_bootstrap() && is_explicit {
             return Err(RestoreStartError::NotBootstrapping);
         }
 
-        if !cluster.bootstrap && target.take().is_some() {
+        if !config.may_bootstrap() && target.take().is_some() {
             tracing::info!("cluster.restore_to is ignored, because this coordinator does not bootstrap the cluster");
         }
 
@@ -124,6 +124,12 @@ impl RestoreDriver {
     /// if the command line requests a restore that did not create the existing catalog.
     pub async fn run(&self, node: &CatalogNode) -> Result<(), RestoreStartError> {
         let Some(request) = &self.request else { return Ok(()) };
+
+        // The catalog of a coordinator that has just joined is empty too.
+        if !node.has_created_cluster() {
+            let catalog = node.routing_table().catalog.clone();
+            return self.check_existing_cluster(request, &catalog);
+        }
 
         if node.routing_table().catalog.cluster.is_none() {
             // A previous start may have written its decision to the log without applying it.

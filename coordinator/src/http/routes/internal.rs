@@ -5,6 +5,7 @@
 use super::admin::keys;
 use crate::agents::AgentClient;
 use crate::agents::relay::{self, RELAY_PATH};
+use crate::config::Config;
 use crate::control::archive::RestoreDriver;
 use crate::control::recovery::{self, RecoverCatalogError};
 use crate::control::wal_positions;
@@ -21,12 +22,12 @@ use atoll_proto::internal::agent::{
 use atoll_proto::internal::archive::Stanza;
 use atoll_proto::internal::catalog_copy::{CopyStatus, RECOVER_CATALOG_PATH};
 use atoll_proto::internal::catalog_history::CatalogPosition;
-use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, READY_PATH};
+use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, READY_PATH, UNJOINED_PATH};
 use atoll_proto::internal::restore::{RESTORE_PATH, RestoreReport};
 use atoll_proto::{GroupId, WorkerId};
 use atoll_raft::{
     APPEND_PATH, CatalogNode, ForwardedCommand, HEALTH_PATH, PROPOSE_PATH, PeerHealth, REMOVE_PATH,
-    RemoveCoordinatorRequest, RequestOrigin, SNAPSHOT_PATH, VOTE_PATH,
+    RemoveCoordinatorRequest, RequestOrigin, SNAPSHOT_PATH, VOTE_PATH, lacks_identity,
 };
 use axum::Router;
 use axum::body::Bytes;
@@ -81,8 +82,13 @@ pub fn router(
 }
 
 /// Builds the router of the internal API until the catalog is available.
-pub fn startup_router(restore: RestoreDriver, secret: ClusterSecret) -> Router {
+pub fn startup_router(config: &Config, restore: RestoreDriver, secret: ClusterSecret) -> Router {
+    let data_dir = config.cluster.data_dir.clone();
+    let own_url = config.internal_url();
+    let unjoined = move || std::future::ready(json_response(to_json(&lacks_identity(&data_dir).then_some(&own_url))));
+
     let reports: Router = Router::new()
+        .route(UNJOINED_PATH, get(unjoined))
         .route(RESTORE_PATH, post(restore_report).get(restore_progress))
         .route_layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .route_layer(from_fn_with_state(secret, require_secret))
