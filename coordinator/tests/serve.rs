@@ -449,3 +449,21 @@ async fn shared_configuration_creates_a_cluster_only_once_every_coordinator_has_
     let third = TestServer::start_on(third_port, "", &settings, "").await;
     third.wait_for_three_voters().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_coordinator_rejoins_its_cluster_under_a_new_id_after_losing_its_data() {
+    let ports = [(); 3].map(|()| ReservedPort::reserve());
+    let settings = shared_settings(&ports);
+    let mut servers = Vec::new();
+    for port in ports {
+        servers.push(TestServer::start_on(port, "", &settings, "").await);
+    }
+    let before = servers[0].wait_for_three_voters().await;
+
+    let port = servers.remove(0).stop().await;
+    let replacement = TestServer::start_on(port, "", &settings, "").await;
+    let after = replacement.wait_for_three_voters().await;
+
+    assert_eq!(after["cluster_id"].as_str().unwrap(), before["cluster_id"]);
+    assert!(after["coordinators"].as_array().unwrap().iter().all(|coordinator| coordinator["id"] != 1), "{after}");
+}

@@ -6,6 +6,8 @@
 //! serves requests, if there are already [`MAX_VOTERS`]. It also stays one if the leader cannot
 //! reach it: going from 1 voter to 2 would make every change depend on it.
 //!
+//! A coordinator that has lost its data joins with a member's address. That member is removed first.
+//!
 //! **Leaving.** Removal reverses those steps:
 //!
 //! 1. Mark the member as `leaving`, so that a new leader finishes the removal of a demoted member
@@ -16,6 +18,7 @@
 //! Because of this order, an ID that is in the catalog but not in Raft's membership was never a
 //! member, and may be assigned again. No other ID is ever reused.
 
+use super::first_start::is_unjoined;
 use super::node::{CatalogNode, LeaderLocation};
 use super::peer_health::probe_peers;
 use super::propose::ProposeError;
@@ -91,11 +94,11 @@ pub enum MembershipError {
     /// Removing the last voter would make it impossible to commit anything again.
     #[error("cannot remove coordinator {id}, because it is the last voter; add another coordinator first")]
     LastVoter { id: CoordinatorId },
-    /// The address belongs to a member. Either that member lost its data, or two coordinators are
-    /// configured with the same address.
+    /// The address belongs to a member, and does not lead to a coordinator without data. Either two
+    /// coordinators are configured with the same address, or the leader cannot reach the new one.
     #[error(
-        "{internal} belongs to coordinator {id}, which is already a member; if its data is lost, remove it \
-         first, because a coordinator must not vote again without its Raft log"
+        "{internal} belongs to coordinator {id}, and the leader finds no new coordinator at that address; \
+         check server.internal_advertise, or remove coordinator {id} if its data is lost"
     )]
     AlreadyMember { id: CoordinatorId, internal: String },
     #[error("the catalog rejected the change")]
@@ -111,7 +114,8 @@ impl CatalogNode {
     ///
     /// # Errors
     ///
-    /// Returns [`MembershipError::AlreadyMember`] if a Raft member has the same internal URL.
+    /// Returns [`MembershipError::AlreadyMember`] if a Raft member has the same internal URL and may
+    /// still have its data.
     pub async fn join(
         &self,
         request: JoinRequest,
@@ -183,14 +187,18 @@ impl CatalogNode {
     }
 
     async fn join_as_leader(&self, request: JoinRequest, deadline: Instant) -> Result<JoinResponse, MembershipError> {
-        let _change_guard = self.shared().membership_change.lock().await;
-
-        let routing = self.routing_table();
-        let existing = routing.catalog.coordinators.iter().find(|(_, existing)| existing.internal == request.internal);
-        if let Some((id, _)) = existing
-            && self.members().contains_key(&id.0)
+        // A coordinator persists its identity before it becomes a member. If its address then reports no
+        // identity, its Raft log is lost too, and its ID must never vote again.
+        if let Some(id) = self.member_at(&request.internal).filter(|id| *id != self.id())
+            && is_unjoined(self.client(), &request.internal).await
         {
-            return Err(MembershipError::AlreadyMember { id: *id, internal: request.internal });
+            tracing::info!(%id, internal = request.internal, "replacing a coordinator that has lost its data");
+            Box::pin(self.remove_coordinator(id, RequestOrigin::Forwarded, deadline)).await?;
+        }
+
+        let _change_guard = self.shared().membership_change.lock().await;
+        if let Some(id) = self.member_at(&request.internal) {
+            return Err(MembershipError::AlreadyMember { id, internal: request.internal });
         }
 
         let command = CatalogCommand::AddCoordinator { http: request.http, internal: request.internal };
@@ -449,6 +457,13 @@ impl CatalogNode {
         change_with_retry(deadline, || self.raft().change_membership(no_op.clone(), true)).await?;
         tracing::info!("finished an interrupted voter change");
         Ok(())
+    }
+
+    /// Returns the Raft member that the catalog lists with this internal base URL.
+    fn member_at(&self, internal: &str) -> Option<CoordinatorId> {
+        let routing = self.routing_table();
+        let (id, _) = routing.catalog.coordinators.iter().find(|(_, coordinator)| coordinator.internal == internal)?;
+        self.members().contains_key(&id.0).then_some(*id)
     }
 
     fn is_membership_locked(&self) -> bool {
