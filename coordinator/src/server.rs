@@ -1,6 +1,7 @@
 //! Starts, wires together and shuts down all parts of a coordinator. [`run`] is the entry point.
 
 use crate::agents::{AgentClient, AgentStatusCache};
+use crate::auth::FirstKey;
 use crate::cache::results::ResultCache;
 use crate::cache::shared::{self, CacheCipher, SharedCache};
 use crate::config::{ClusterSettings, Config, ConfigError, Credentials};
@@ -183,6 +184,7 @@ async fn serve_until(
     mut stop: BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
     let credentials = Credentials::load(&config)?;
+    let first_key = FirstKey::load(&config)?;
     let metrics = Metrics::new();
     let redis = config.cache.shared.as_ref().map(shared::RedisConnector::from_settings);
     let redis = redis.transpose().map_err(ConfigError::Tls)?;
@@ -244,7 +246,7 @@ async fn serve_until(
     let failover_drivers = failover::start(node.clone(), status_cache.clone(), workers.clone(), nonce_interval);
     let plan_runner = PlanRunner::start(node.clone(), status_cache.clone());
     let pool_sync = tokio::spawn(sync_pools_with_catalog(node.clone(), workers.clone()));
-    let catch_up_task = tokio::spawn(catch_up(node.clone(), config.requires_api_keys()));
+    let catch_up_task = tokio::spawn(catch_up(node.clone(), first_key, config.requires_api_keys()));
     let membership_task = tokio::spawn(node.clone().run_membership_maintenance());
     let is_maintainer = maintainer::watch_role(node.clone(), readiness.clone());
 
@@ -557,11 +559,12 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
     })
 }
 
-/// Catches up with the leader's catalog, then warns if API keys are required but none exists.
+/// Catches up with the leader's catalog. If no API key exists, then adds `first_key`, or warns if keys
+/// are required.
 ///
 /// Until the catalog has caught up, an empty key list proves nothing, so the API returns a
 /// retryable error in that case.
-async fn catch_up(node: CatalogNode, requires_api_keys: bool) {
+async fn catch_up(node: CatalogNode, first_key: Option<FirstKey>, requires_api_keys: bool) {
     while !node.has_caught_up() {
         if let Err(error) = node.catch_up(Instant::now() + CATCH_UP_TIMEOUT).await {
             tracing::debug!(%error, "failed to catch up with the catalog; will retry");
@@ -569,7 +572,9 @@ async fn catch_up(node: CatalogNode, requires_api_keys: bool) {
         }
     }
 
-    if requires_api_keys && node.routing_table().catalog.keys.is_empty() {
+    if let Some(first_key) = first_key {
+        first_key.add_unless_keys_exist(&node).await;
+    } else if requires_api_keys && node.routing_table().catalog.keys.is_empty() {
         tracing::warn!(
             "this coordinator is reachable from the network and rejects all requests until an API key \
              exists; create the first key with the cluster secret: atoll key recover"

@@ -467,3 +467,23 @@ async fn first_coordinator_rejoins_its_cluster_under_a_new_id_after_losing_its_d
     assert_eq!(after["cluster_id"].as_str().unwrap(), before["cluster_id"]);
     assert!(after["coordinators"].as_array().unwrap().iter().all(|coordinator| coordinator["id"] != 1), "{after}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_key_file_gives_a_new_cluster_its_admin_key() {
+    let key = format!("atoll_0123456789ab_{}", "x".repeat(32));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), &key).unwrap();
+    let server = TestServer::start(&format!("bootstrap = true, first_key_file = {:?}", file.path()), "").await;
+
+    let authorization = format!("authorization: Bearer {key}\r\n");
+    eventually("the key is accepted", async || {
+        let anonymous = server.request("GET", "/v1/admin/keys", "", "").await;
+        assert!(!anonymous.text.starts_with("http/1.1 200"), "{}", anonymous.text);
+
+        let response = server.request("GET", "/v1/admin/keys", &authorization, "").await;
+        if response.text.starts_with("http/1.1 200") { Ok(()) } else { Err(response.text) }
+    })
+    .await;
+
+    server.request("GET", "/v1/admin/keys", "", "").await.expect(401, "no valid api key");
+}

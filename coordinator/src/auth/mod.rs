@@ -4,7 +4,9 @@
 //! access level each route requires.
 
 mod authorize;
+mod first_key;
 mod token;
 
 pub use authorize::{ApiCaller, AuthError, authorize, check_anonymous_access};
+pub(crate) use first_key::FirstKey;
 pub use token::NewApiKey;

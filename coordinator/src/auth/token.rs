@@ -13,6 +13,9 @@ use std::fmt;
 
 const PREFIX: &str = "atoll";
 const SECRET_BYTES: usize = 32;
+/// The minimum length of a secret that an operator supplies. The digest is fast and unsalted, so it does
+/// not protect a short one.
+const MIN_SECRET_CHARACTERS: usize = 32;
 
 /// A newly generated API key, including its secret.
 pub struct NewApiKey {
@@ -27,6 +30,15 @@ impl NewApiKey {
         let secret = URL_SAFE_NO_PAD.encode(rand::random::<[u8; SECRET_BYTES]>());
         let text = format!("{PREFIX}_{id}_{secret}").into();
         Self { id, text }
+    }
+
+    /// Parses a token that an operator has generated. Returns `None` if it is malformed or too short.
+    pub(super) fn parse(text: SecretString) -> Option<Self> {
+        let id = parse_key_id(text.expose_secret())?;
+        let secret = text.expose_secret().splitn(3, '_').nth(2)?;
+
+        let is_valid = secret.len() >= MIN_SECRET_CHARACTERS && secret.bytes().all(|byte| byte.is_ascii_graphic());
+        is_valid.then_some(Self { id, text })
     }
 
     /// Returns the full token. It is shown to the key's owner once and never stored.
@@ -74,6 +86,15 @@ mod tests {
         let secret = key.reveal().splitn(3, '_').nth(2).unwrap();
         assert_eq!(secret.len(), 43);
         assert!(!format!("{key:?}").contains(&secret[..8]));
+    }
+
+    #[test]
+    fn supplied_token_needs_a_long_secret_on_one_line() {
+        let is_accepted = |secret: &str| NewApiKey::parse(format!("atoll_0000000000ab_{secret}").into()).is_some();
+
+        assert!(is_accepted(&"x".repeat(32)));
+        assert!(!is_accepted(&"x".repeat(31)));
+        assert!(!is_accepted(&format!("{0}\n{0}", "x".repeat(32))));
     }
 
     #[test]

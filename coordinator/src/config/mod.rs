@@ -177,6 +177,11 @@ pub struct ClusterSettings {
     /// Requires `[server.tls]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_key_file: Option<PathBuf>,
+    /// File with the cluster's first admin API key, which is added at startup if the cluster has no keys.
+    /// The format is `atoll_ID_SECRET`, with 12 lowercase hexadecimal digits and at least 32 random
+    /// characters. If this is set, the API requires a key even with `server.insecure`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_key_file: Option<PathBuf>,
 }
 
 /// The `[postgres]` section.
@@ -371,15 +376,15 @@ impl Config {
         self.cluster.bootstrap && self.cluster.join.first().is_none_or(|first| *first == self.internal_url())
     }
 
-    /// Returns whether the API must be protected by API keys: it listens on a non-loopback address,
-    /// and `server.insecure` does not declare the network trusted.
+    /// Returns whether the API must be protected by API keys: a first key is configured, or the API
+    /// listens on a non-loopback address and `server.insecure` does not declare the network trusted.
     pub fn requires_api_keys(&self) -> bool {
-        !self.server.listen.ip().is_loopback() && !self.server.insecure
+        self.cluster.first_key_file.is_some() || (!self.server.listen.ip().is_loopback() && !self.server.insecure)
     }
 
     pub(crate) fn deployment_settings(&self) -> DeploymentSettings {
         DeploymentSettings {
-            is_insecure: !self.server.listen.ip().is_loopback() && self.server.insecure,
+            is_insecure: !self.server.listen.ip().is_loopback() && !self.requires_api_keys(),
             replicas: Some(self.cluster.replicas).filter(|replicas| *replicas != default_replicas()),
             shards: Some(self.cluster.shards).filter(|shards| *shards != default_shards()),
         }
@@ -405,6 +410,14 @@ impl Config {
     /// Fails if the file is unreadable or empty.
     pub fn postgres_password(&self) -> Result<SecretString, ConfigError> {
         read_secret("postgres.password_file", &self.postgres.password_file)
+    }
+
+    /// Reads the cluster's first API key, if one is configured.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or empty.
+    pub fn first_key(&self) -> Result<Option<SecretString>, ConfigError> {
+        self.cluster.first_key_file.as_deref().map(|file| read_secret("cluster.first_key_file", file)).transpose()
     }
 
     /// Reads the shared cache's password, if one is configured.
