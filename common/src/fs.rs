@@ -1,10 +1,10 @@
 //! Atomic, durable file writes: after a crash a file has either its old or its new contents. Also the
-//! limit on open files.
+//! limit on open files, and the permissions of secret files.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use std::fs::{File, Permissions};
+use std::fs::{File, Metadata, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use tempfile::NamedTempFile;
 
@@ -117,6 +117,17 @@ fn parent(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// Returns true if a secret file's permissions are too wide. As for PostgreSQL's private key, a file that
+/// root owns may be readable by its group. Kubernetes mounts a Secret in that way.
+pub fn is_secret_exposed(metadata: &Metadata) -> bool {
+    is_mode_exposed(metadata.mode(), metadata.uid())
+}
+
+fn is_mode_exposed(mode: u32, owner_uid: u32) -> bool {
+    let forbidden = if owner_uid == 0 { 0o037 } else { 0o077 };
+    mode & forbidden != 0
+}
+
 /// Raises the soft limit on open files, which is often only 1,024, to the hard limit. Returns the
 /// limit in force.
 pub fn raise_open_file_limit() -> usize {
@@ -131,6 +142,12 @@ pub fn raise_open_file_limit() -> usize {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn group_may_read_a_secret_only_if_root_owns_it() {
+        assert!(!is_mode_exposed(0o600, 7700) && !is_mode_exposed(0o440, 0));
+        assert!(is_mode_exposed(0o440, 7700) && is_mode_exposed(0o660, 0) && is_mode_exposed(0o444, 0));
+    }
 
     #[test]
     fn leftover_temporary_file_does_not_widen_the_permissions() {

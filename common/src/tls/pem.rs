@@ -69,7 +69,7 @@ fn warn_if_accessible_to_others(setting: &str, path: &Path) {
     let Ok(metadata) = std::fs::metadata(path) else { return };
 
     let mode = metadata.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
+    if crate::fs::is_secret_exposed(&metadata) {
         tracing::warn!(
             setting,
             path = %path.display(),

@@ -442,8 +442,9 @@ fn scheme(use_tls: bool) -> &'static str {
 fn read_secret(key: &'static str, path: &Path) -> Result<SecretString, ConfigError> {
     let read_error = |source| ConfigError::SecretFile { key, path: path.to_owned(), source };
 
-    let mode = std::fs::metadata(path).map_err(read_error)?.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
+    let metadata = std::fs::metadata(path).map_err(read_error)?;
+    let mode = metadata.permissions().mode() & 0o777;
+    if atoll_common::fs::is_secret_exposed(&metadata) {
         tracing::warn!(
             key,
             path = %path.display(),

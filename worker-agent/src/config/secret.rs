@@ -31,16 +31,17 @@ impl Secret {
         Self::new(random_hex::<32>())
     }
 
-    /// Reads a secret from a file and trims whitespace. Logs a warning if users other than the
-    /// owner can access the file.
+    /// Reads a secret from a file and trims whitespace. Logs a warning if the file's permissions
+    /// are too wide.
     ///
     /// # Errors
     ///
     /// Fails if the file is unreadable or empty.
     pub fn read(path: &Path) -> Result<Self, SecretError> {
         let source = |source| SecretError::Read { path: path.to_owned(), source };
-        let mode = std::fs::metadata(path).map_err(source)?.permissions().mode() & 0o777;
-        if mode & 0o077 != 0 {
+        let metadata = std::fs::metadata(path).map_err(source)?;
+        let mode = metadata.permissions().mode() & 0o777;
+        if atoll_common::fs::is_secret_exposed(&metadata) {
             tracing::warn!(
                 path = %path.display(),
                 mode = format!("{mode:o}"),
