@@ -5,7 +5,7 @@
 //!   PostgreSQL. Its types are exported from the crate root.
 //! - [`ClusterSecret`]: the bearer token of internal requests, with support for rotation.
 //! - [`Reloadable`]: credentials that can be reloaded from their files at run time. New connections
-//!   use the reloaded value, and existing connections are not affected.
+//!   use the reloaded value, and existing connections are not affected. [`ReloadTrigger`] decides when.
 //! - [`FailureStreak`]: the log level of a failure that is retried.
 //! - [`backoff`], [`failpoint`], [`fs`] and [`logging`]: retry delays, test hooks, atomic file
 //!   writes and logger setup.
@@ -28,6 +28,7 @@ pub mod fs;
 pub mod http;
 pub mod join_permit;
 pub mod logging;
+mod reload_trigger;
 mod reloadable;
 mod secret;
 pub mod tls;
@@ -35,6 +36,7 @@ pub mod tls;
 pub use failure_streak::FailureStreak;
 pub use http::connector::MaybeTlsStream;
 pub use http::dns::DnsCache;
+pub use reload_trigger::ReloadTrigger;
 pub use reloadable::{Reloadable, log_reload};
 pub use rustls::{ClientConfig, ServerConfig};
 pub use secret::ClusterSecret;

@@ -26,7 +26,7 @@ use crate::search::{PlannerStatistics, Searcher, SearcherDeps};
 use crate::telemetry::Metrics;
 use crate::traces::TraceExporter;
 use crate::write::{self, Importer, Writer};
-use atoll_common::{LogLevel, ServerConfig, TlsListener};
+use atoll_common::{LogLevel, ReloadTrigger, ServerConfig, TlsListener};
 use atoll_fairness::{ImportThrottle, SharedQuota};
 use atoll_postgres::pool::{PoolSettings, WorkerPools};
 use atoll_proto::CoordinatorId;
@@ -39,7 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -183,6 +183,7 @@ async fn serve_until(
     options: ServeOptions,
     mut stop: BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
+    let trigger = ReloadTrigger::new(Credentials::watched_files(&config)).map_err(ServeError::Signals)?;
     let credentials = Credentials::load(&config)?;
     let first_key = FirstKey::load(&config)?;
     let metrics = Metrics::new();
@@ -193,8 +194,7 @@ async fn serve_until(
     let workers = Arc::new(WorkerPools::new(pool_settings(&config, &credentials)?));
     let embedders = Arc::new(Embedders::load(&config.embedders, &metrics)?);
 
-    let sighup = signal(SignalKind::hangup()).map_err(ServeError::Signals)?;
-    let reload = reload_on_sighup(sighup, credentials.clone(), workers.clone(), embedders.clone(), metrics.clone());
+    let reload = reload_credentials(trigger, credentials.clone(), workers.clone(), embedders.clone(), metrics.clone());
     let _reload_task = AbortOnDropHandle::new(tokio::spawn(reload));
     let _eviction_task = AbortOnDropHandle::new(tokio::spawn(workers.clone().run_idle_eviction()));
 
@@ -409,16 +409,17 @@ async fn open_listener(
     listener.map(HttpListener::from).map_err(|source| ServeError::Listen { address, source })
 }
 
-/// Reloads certificates, keys and secrets on every SIGHUP.
-async fn reload_on_sighup(
-    mut sighup: Signal,
+/// Reloads certificates, keys and secrets whenever `trigger` fires.
+async fn reload_credentials(
+    mut trigger: ReloadTrigger,
     credentials: Credentials,
     workers: Arc<WorkerPools>,
     embedders: Arc<Embedders>,
     metrics: Metrics,
 ) {
-    while sighup.recv().await.is_some() {
-        tracing::info!("received SIGHUP; reloading certificates, keys and secrets");
+    loop {
+        trigger.wait().await;
+
         credentials.reload(|password| workers.change_password(password));
         embedders.reload();
         record_certificate_expiry(&credentials, &metrics);

@@ -38,7 +38,7 @@ use crate::state::identity::{IdentityError, WorkerIdentity};
 use crate::state::worker::WorkerContext;
 use crate::stats::postgres_metrics;
 use crate::{http, registration, stats};
-use atoll_common::{DnsCache, PostgresTls, Reloadable};
+use atoll_common::{DnsCache, PostgresTls, ReloadTrigger, Reloadable};
 use atoll_proto::api::admin::WorkerMode;
 use futures::future::LocalBoxFuture;
 use std::io::{self, ErrorKind};
@@ -48,7 +48,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -137,8 +136,8 @@ pub fn run(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()>) -> LocalBoxFut
 }
 
 async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()>) -> Result<(), AgentError> {
+    let reload_trigger = ReloadTrigger::new(AgentCredentials::watched_files(&config)).map_err(AgentError::Signals)?;
     let credentials = AgentCredentials::read(&config)?;
-    let sighup = signal(SignalKind::hangup()).map_err(AgentError::Signals)?;
     // Bind early, so that two agents with the same address do not both modify a data directory.
     let listener = bind_with_retry(config.listen).await?;
 
@@ -226,7 +225,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     tasks.spawn(watchdog::run(Arc::clone(&worker), socket.clone(), stop.clone()));
     tasks.spawn(expiry::run_expiry_loop(Arc::clone(&worker), Arc::clone(&applier), stop.clone()));
     tasks.spawn(directory_maintenance::run(Arc::clone(&worker), stop.clone()));
-    tasks.spawn(reload_on_sighup(sighup, Arc::clone(&worker), server_tls, stop.clone()));
+    tasks.spawn(reload_credentials(reload_trigger, Arc::clone(&worker), server_tls, stop.clone()));
 
     if let Some(layout) = layout {
         tasks.spawn(ballast::run(Arc::clone(&worker), layout.clone(), stop.clone()));
@@ -288,19 +287,16 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     Ok(())
 }
 
-/// Reloads the credentials at each SIGHUP, until `stop` is cancelled.
-async fn reload_on_sighup(
-    mut sighup: Signal,
+/// Reloads the credentials whenever `trigger` fires, until `stop` is cancelled.
+async fn reload_credentials(
+    mut trigger: ReloadTrigger,
     worker: Arc<WorkerContext>,
     server_tls: Option<ServerTls>,
     stop: CancellationToken,
 ) {
     loop {
         tokio::select! {
-            Some(()) = sighup.recv() => {
-                tracing::info!("SIGHUP received: reloading certificates, keys and secrets");
-                credential_reload::reload_all(&worker, server_tls.as_ref()).await;
-            }
+            () = trigger.wait() => credential_reload::reload_all(&worker, server_tls.as_ref()).await,
             () = stop.cancelled() => return,
         }
     }

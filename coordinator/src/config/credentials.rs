@@ -1,11 +1,12 @@
 //! The coordinator's certificates, keys and secrets. They are loaded at startup and reloaded on
-//! SIGHUP.
+//! SIGHUP, or when a watched file changes.
 
 use super::{Config, ConfigError};
 use atoll_common::{
     ClusterSecret, PeerTls, PostgresTls, Reloadable, ServerConfig, TlsIdentity, log_reload, server_config,
 };
 use secrecy::{ExposeSecret, SecretString};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -58,6 +59,23 @@ impl Credentials {
         let cluster = ClusterSecret::new(config.cluster_secret()?.expose_secret());
 
         Ok(Self { config: config.clone(), cluster, public: public.transpose()?, peers: peers.transpose()?, postgres })
+    }
+
+    /// Returns the files whose change causes a reload. There are none without `server.watch_credentials`.
+    pub(crate) fn watched_files(config: &Config) -> Vec<PathBuf> {
+        if !config.server.watch_credentials {
+            return Vec::new();
+        }
+
+        let mut files = vec![&config.cluster.secret_file, &config.postgres.password_file];
+        files.extend(&config.postgres.ca_file);
+        files.extend(config.server.tls.iter().flat_map(|tls| [&tls.cert_file, &tls.key_file]));
+        files.extend(config.tls.iter().flat_map(|tls| [&tls.ca_file, &tls.cert_file, &tls.key_file]));
+        for embedder in config.embedders.values() {
+            files.extend(embedder.api_key_file.iter().chain(&embedder.ca_file));
+        }
+
+        files.into_iter().cloned().collect()
     }
 
     /// Returns the expiry of each certificate and CA file in use, by setting name, as time since

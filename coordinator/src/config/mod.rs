@@ -125,6 +125,10 @@ pub struct HttpServerSettings {
     /// Write every API request to the audit log, including successful reads and writes of entries.
     #[serde(default)]
     pub audit_all_requests: bool,
+    /// Reload certificates, keys and secrets within seconds after one of their files changes, without
+    /// waiting for SIGHUP.
+    #[serde(default)]
+    pub watch_credentials: bool,
     /// Time that the coordinator keeps serving after a shutdown signal while `/readyz` reports not
     /// ready, in milliseconds. Make it long enough for the load balancer to notice, or connections
     /// will close during requests. Use 0 without a load balancer.

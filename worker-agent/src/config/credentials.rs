@@ -3,6 +3,7 @@
 use crate::config::AgentConfig;
 use crate::config::secret::{Secret, SecretError};
 use atoll_common::{ClusterSecret, PeerTls, PostgresTls, Reloadable, TlsError};
+use std::path::PathBuf;
 
 /// The agent's secrets and TLS configuration.
 #[derive(Debug)]
@@ -35,5 +36,21 @@ impl AgentCredentials {
         let postgres_tls = PostgresTls::from_settings(config.postgres.tls, config.postgres.ca_file.as_deref())?;
         let cluster_secret = ClusterSecret::new(Secret::read(&config.cluster_secret_file)?.expose());
         Ok(Self { cluster_secret, peer_tls: peer_tls.transpose()?, postgres_tls })
+    }
+
+    /// Returns the files whose change causes a reload. There are none without `watch_credentials`.
+    pub fn watched_files(config: &AgentConfig) -> Vec<PathBuf> {
+        if !config.watch_credentials {
+            return Vec::new();
+        }
+
+        let postgres = &config.postgres;
+        let mut files = vec![&config.cluster_secret_file, &config.postgres_password_file];
+        files.extend(config.tls.iter().flat_map(|tls| [&tls.ca_file, &tls.cert_file, &tls.key_file]));
+        for file in [&postgres.password_file, &postgres.ca_file, &postgres.cert_file, &postgres.key_file] {
+            files.extend(file);
+        }
+
+        files.into_iter().cloned().collect()
     }
 }

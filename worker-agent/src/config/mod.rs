@@ -77,6 +77,10 @@ pub struct AgentConfig {
     /// server.
     #[serde(default)]
     pub insecure: bool,
+    /// Reload certificates, keys and secrets within seconds after one of their files changes, without
+    /// waiting for SIGHUP.
+    #[serde(default)]
+    pub watch_credentials: bool,
     /// File that stores the worker's identity. Defaults to a file next to the data directory
     /// (managed) or next to the configuration file (external).
     #[serde(default, skip_serializing_if = "Option::is_none")]

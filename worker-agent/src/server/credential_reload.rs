@@ -1,4 +1,4 @@
-//! Reloads certificates, keys and secrets on SIGHUP, and exports the certificates' expiry times.
+//! Reloads certificates, keys and secrets, and exports the certificates' expiry times.
 
 use crate::config::credentials::AgentCredentials;
 use crate::config::secret::{Secret, SecretError};

@@ -89,6 +89,37 @@ async fn tls_cluster_survives_leader_loss_and_credential_rotation() {
     std::fs::remove_dir_all(cert_dir).unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watched_certificate_is_reloaded_without_a_signal() {
+    let options = ClusterOptions::new("watched_certificate")
+        .encrypted()
+        .env("ATOLL__SERVER__WATCH_CREDENTIALS", "true")
+        .env("ATOLL_AGENT__WATCH_CREDENTIALS", "true");
+    let cluster = Cluster::start(options).await;
+    let clients = [cluster.client(), agent_client(&cluster)];
+    for client in &clients {
+        client.get("/metrics").await.expect(200);
+    }
+
+    // The clients keep their connections, so they need not trust the new CA.
+    let ca_file = cluster.cert_dir().join("ca.pem");
+    let new_ca = TestCa::new("renewed");
+    write(&ca_file, &format!("{}{}", read(&ca_file), new_ca.pem()));
+    new_ca.issue_until(ROTATED_CERT_EXPIRY.0, &["127.0.0.1"], &cluster.cert_dir());
+
+    let expected = expiry_metric_line("tls", ROTATED_CERT_EXPIRY.1);
+    for client in &clients {
+        poll::until("the renewed certificate to be in use", POLL_TIMEOUT, async || {
+            let metrics = client.get("/metrics").await.expect(200).text();
+            if metrics.contains(&expected) { Ok(()) } else { Err(format!("no {expected}")) }
+        })
+        .await;
+    }
+
+    // A process can read the files between 2 of these writes, and reloads before or after its peer.
+    cluster.finish(&["failed to reload", "TLS", "not registered", "is not responding"]).await;
+}
+
 /// Writes entries to many shards and asserts that a search returns a hit.
 async fn assert_serves(client: &TestClient, namespace: &str) {
     let namespace = namespace.replace(' ', "-");
