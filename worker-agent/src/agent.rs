@@ -22,7 +22,7 @@ use crate::schema::{DriftMonitor, directory_maintenance, expiry};
 use crate::server::account::{AccountError, ServerAccount};
 use crate::server::data_files::InitError;
 use crate::server::disk_monitor::DiskMonitor;
-use crate::server::init::{data_major, lock_data_dir, prepare_data_dir};
+use crate::server::init::{data_major, lock_data_dir, prepare_data_dir, restrict_permissions};
 use crate::server::install::find::{FindInstallError, InstallCriteria, PostgresInstall};
 use crate::server::install::version::PgvectorVersion;
 use crate::server::layout::ServerLayout;
@@ -327,6 +327,9 @@ fn prepare_managed(config: &AgentConfig, identity_file: &Path, tls: PostgresTls)
     let host = config.postgres.host.parse().map_err(|_| missing_setting("postgres.host"))?;
     let layout = ServerLayout::new(data_dir);
     let account = ServerAccount::for_data_dir(&layout)?;
+    if data_major(&layout)?.is_some() {
+        restrict_permissions(&layout)?;
+    }
 
     let min_pgvector = if config.allow_old_pgvector { PgvectorVersion::ANY } else { PgvectorVersion::MIN_SAFE };
     let criteria = InstallCriteria {

@@ -163,6 +163,9 @@ impl StagingArea {
 
     /// Starts the server with additional `name=value` pairs, and with a new log.
     pub(super) fn start_server(&mut self, install: &PostgresInstall, extra: Vec<String>) -> Result<(), RestoreError> {
+        // A volume manager may have widened the mode since a previous agent process staged the data.
+        create_dir(self.data_dir(), 0o700)?;
+
         let sockets = self.socket_dir()?;
         create_dir(&sockets, 0o700)?;
         data_files::set_owner(self.account(), &sockets)?;

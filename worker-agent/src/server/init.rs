@@ -29,6 +29,28 @@ pub fn lock_data_dir(layout: &ServerLayout) -> Result<File, InitError> {
     lock.ok_or_else(|| InitError::Locked { path: layout.data_dir().to_owned() })
 }
 
+/// Removes the access that a volume manager may have given to the group, as Kubernetes does for `fsGroup`.
+/// PostgreSQL rejects a data directory that its group can write to, and libpq ignores a passfile that its
+/// group can read.
+///
+/// # Errors
+///
+/// Fails if permissions that are too wide cannot be changed.
+pub fn restrict_permissions(layout: &ServerLayout) -> Result<(), InitError> {
+    restrict_mode(layout.data_dir(), 0o027, 0o700)?;
+    restrict_mode(&layout.passfile(), 0o077, 0o600)?;
+    restrict_mode(&layout.owner_password_file(), 0o077, 0o600)
+}
+
+/// Sets `mode` if `path` exists and has one of the `forbidden` permission bits.
+fn restrict_mode(path: &Path, forbidden: u32, mode: u32) -> Result<(), InitError> {
+    if !path.metadata().is_ok_and(|metadata| metadata.mode() & forbidden != 0) {
+        return Ok(());
+    }
+
+    std::fs::set_permissions(path, Permissions::from_mode(mode)).map_err(file_error(path))
+}
+
 /// Creates the data directory if necessary, writes the configuration files, and returns the
 /// superuser's password. Blocks for several seconds.
 ///

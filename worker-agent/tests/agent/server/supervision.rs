@@ -50,6 +50,21 @@ async fn killed_server_is_restarted_and_survives_a_killed_agent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn server_starts_after_its_volume_was_opened_to_the_group() {
+    let fixture = WorkerFixture::new("fs_group").await;
+    let agent = fixture.start_agent();
+    fixture.wait_until_applied(&agent, 1).await;
+    agent.stop();
+
+    let volume = fixture.data_dir().parent().unwrap().to_owned();
+    assert!(std::process::Command::new("chmod").args(["-R", "g+rwX"]).arg(volume).status().unwrap().success());
+
+    let agent = fixture.start_agent();
+    fixture.wait_for_status(&agent, "a running server", |status| status.postgres_up.then_some(())).await;
+    agent.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn external_server_is_neither_started_nor_stopped() {
     let fixture = WorkerFixture::new("external").await;
     let agent = fixture.start_agent();
