@@ -141,6 +141,13 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     // Bind early, so that two agents with the same address do not both modify a data directory.
     let listener = bind_with_retry(config.listen).await?;
 
+    // The probes outlast the other tasks, so that the agent counts as alive while PostgreSQL stops.
+    let probes = http::Probes::default();
+    let mut probe_task = JoinSet::new();
+    if let Some(address) = config.probe_listen {
+        probe_task.spawn(probes.clone().serve(bind_with_retry(address).await?));
+    }
+
     let layout = config.data_dir().map(ServerLayout::new);
     // The locks on the data directory and the identity file are held until the agent exits.
     let data_dir_lock = layout.as_ref().map(lock_data_dir).transpose()?;
@@ -179,6 +186,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     let applier = Arc::new(SchemaApplier::new(Arc::clone(&worker)));
     // A passive worker leaves its server alone until it is the active primary of its group.
     worker.set_passive(member.as_ref().is_some_and(|member| member.has_replication_state()));
+    probes.set_started(Arc::clone(&worker), member.clone());
 
     let stop = CancellationToken::new();
     // An early return must also close the HTTP connections, whose tasks are not in `tasks`.

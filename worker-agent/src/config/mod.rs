@@ -54,6 +54,11 @@ pub struct AgentConfig {
     pub mode: WorkerMode,
     /// Address that the agent's HTTP API listens on.
     pub listen: SocketAddr,
+    /// Address of a further listener for an orchestrator's probes, without TLS. `/healthz` returns 200 from
+    /// the agent's start, even during a restore. `/readyz` returns 200 while PostgreSQL serves as the
+    /// primary or as an in-sync standby, and otherwise 503 with the reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probe_listen: Option<SocketAddr>,
     /// URL that coordinators use to reach the agent. Defaults to `listen` with `http://`, or with
     /// `https://` if `[tls]` is set. Required if `listen` is a wildcard address.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -7,6 +7,10 @@
 //! The *desired state* lists the collections and shards that the server must hold. A *member* is a
 //! managed server's part in its replication group.
 
+mod probes;
+
+pub use probes::Probes;
+
 use crate::archive::{ArchiveError, Archiver};
 use crate::config::machine::MachineResources;
 use crate::indexes::segments::{ScanError, Scanner};

@@ -10,6 +10,7 @@ mod handover;
 mod lag;
 mod member;
 mod persisted;
+mod readiness;
 pub mod replica;
 mod restore_nonce;
 mod retry_policy;

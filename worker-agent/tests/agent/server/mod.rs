@@ -4,5 +4,6 @@ mod connection_reuse;
 mod coordinator_privileges;
 mod hosted_database;
 mod limited_privileges;
+mod probes;
 mod supervision;
 mod visible_lsn;
