@@ -64,6 +64,7 @@ nav:
           - how-to/capacity.md
           - how-to/install.md
           - how-to/hosts.md
+          - how-to/kubernetes.md
           - how-to/external-postgresql.md
           - how-to/pgbouncer.md
           - how-to/patroni.md
