@@ -66,9 +66,9 @@ def docker(*arguments, must_succeed=True, timeout_seconds=COMMAND_TIMEOUT_SECOND
     return result.stdout
 
 
-def build_binaries_image(directory):
+def build_binaries_image(directory, tag=BINARIES_IMAGE):
     subprocess.run([ROOT / "deploy" / "test" / "base-images", "debian:bookworm-slim"], check=True)
-    command = ["docker", "build", "--quiet", "--tag", BINARIES_IMAGE, "--file=-", directory]
+    command = ["docker", "build", "--quiet", "--tag", tag, "--file=-", directory]
     subprocess.run(command, input=BINARIES_DOCKERFILE, text=True, check=True)
 
 
