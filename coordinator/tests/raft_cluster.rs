@@ -333,9 +333,11 @@ async fn sixth_coordinator_is_a_learner_until_a_voter_is_removed() {
     };
     let sixth = eventually("five voters and a caught-up learner", async || {
         let info = first.cluster_info();
-        let learner = coordinators.iter().find(|coordinator| !voters().contains(&coordinator.node.id())).unwrap();
+        // The fifth voter may be promoted between 2 calls.
+        let voters = voters();
+        let learner = coordinators.iter().find(|coordinator| !voters.contains(&coordinator.node.id())).unwrap();
         let has_catalog = learner.node.routing_table().version == info.catalog_version;
-        if voters().len() == 5 && has_catalog { Ok(&learner.node) } else { Err(format!("{info:?}")) }
+        if voters.len() == 5 && has_catalog { Ok(&learner.node) } else { Err(format!("{info:?}")) }
     })
     .await;
     put_collection(sixth, "by_a_learner").await;
