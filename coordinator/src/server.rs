@@ -15,7 +15,7 @@ use crate::control::reconcile::CollectionReconciler;
 use crate::control::recovery::CatalogMonitor;
 use crate::control::{failover, maintainer, moves};
 use crate::embedding::Embedders;
-use crate::http::routes::hosts::SecretSources;
+use crate::http::routes::hosts::HostAdmitter;
 use crate::http::{self, Admission, AppComponents, AppState, HttpListener, OriginPolicy, ServeTimeouts};
 use crate::read::{CursorSigner, EntryReader};
 use crate::recall::{RecallMonitor, RecallMonitorDeps};
@@ -552,7 +552,7 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
         limits: config.limits.clone(),
         spool_dir: config.cluster.data_dir.clone(),
         requires_api_keys: config.requires_api_keys(),
-        host_secrets: SecretSources::new(config, credentials.cluster.clone()),
+        host_admitter: HostAdmitter::new(config, credentials.cluster.clone()),
         audit_all_requests: config.server.audit_all_requests,
         origin_policy: OriginPolicy::new(config.server.listen.ip(), &config.http_url(), &config.server.allowed_hosts),
         admission: Admission::new(&config.limits),

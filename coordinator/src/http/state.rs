@@ -2,7 +2,7 @@
 
 use super::limits::Admission;
 use super::origin::OriginPolicy;
-use super::routes::hosts::SecretSources;
+use super::routes::hosts::HostAdmitter;
 use crate::agents::AgentStatusCache;
 use crate::config::RequestLimits;
 use crate::control::diagnostics::Diagnostics;
@@ -51,7 +51,7 @@ pub struct AppComponents {
     /// requests are rejected until the first key exists.
     pub requires_api_keys: bool,
     /// `None` if this coordinator does not serve `atoll join`.
-    pub host_secrets: Option<SecretSources>,
+    pub host_admitter: Option<HostAdmitter>,
     /// The setting `server.audit_all_requests`.
     pub audit_all_requests: bool,
     /// Rejects requests from foreign web pages while the cluster has no API keys.

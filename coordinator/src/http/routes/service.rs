@@ -9,12 +9,12 @@ use atoll_core::catalog::{Catalog, Group};
 use atoll_core::diagnostics::{GroupHealth, diagnose};
 use atoll_proto::GroupId;
 use atoll_proto::api::admin::{GroupState, ReadinessResponse, VersionInfo};
-use atoll_proto::internal::host::ADMIT_HOST_PATH;
+use atoll_proto::internal::host::{ADMIT_HOST_PATH, JOIN_LEASE_PATH};
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{get, post, put};
 use std::collections::BTreeMap;
 
 /// Check that the process is running.
@@ -51,6 +51,7 @@ pub(crate) fn undocumented_routes(app: AppState) -> Router {
         .route("/metrics", get(metrics))
         .route("/openapi.json", get(openapi_json))
         .route(ADMIT_HOST_PATH, post(super::hosts::admit_host))
+        .route(JOIN_LEASE_PATH, put(super::hosts::acquire_lease).delete(super::hosts::release_lease))
         .with_state(app)
 }
 

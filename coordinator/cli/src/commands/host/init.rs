@@ -102,7 +102,7 @@ async fn create_cluster(plan: &HostPlan) -> Result<(), CommandError> {
     let client = session::connect(plan, &[format!("https://{}", plan.api_address())], &plan.internal_urls()).await?;
     files::write_configuration(plan, None)?;
 
-    session::start_workers(plan, &client).await?;
+    session::start_workers(&plan.membership.workers, &client).await?;
 
     let is_ready = async || {
         client.get("/readyz").await?;

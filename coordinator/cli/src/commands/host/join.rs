@@ -1,6 +1,7 @@
 //! `atoll join`: adds a host to a cluster, or replaces a lost one.
 
 use super::files::{self, CLIENT_ENV};
+use super::lease::JoinLease;
 use super::plan::{HostPlan, WorkerPlan, plan_further_host};
 use super::system::{self, COORDINATOR_UNIT};
 use super::token::JoinToken;
@@ -29,6 +30,8 @@ Every further 3 hosts add 3 groups, to which `atoll rebalance apply` can move sh
 
 If the command is interrupted, run it again to continue.";
 
+const NEW_TOKEN_HINT: &str = "Run `sudo atoll token` on a host of the cluster, and use that token";
+
 /// Arguments of `atoll join`.
 #[derive(clap::Args)]
 pub(crate) struct JoinArgs {
@@ -54,14 +57,33 @@ impl JoinArgs {
     pub(crate) async fn run(self, output: &CliOutput) -> Result<(), CommandError> {
         let token = JoinToken::parse(&self.token)?;
         system::check_installation()?;
-        let plan = match files::load_unfinished_plan()? {
-            Some(plan) if plan.shards.is_none() && files::read(files::CA_CERTIFICATE)? == token.ca_pem() => plan,
-            Some(_) => {
-                let detail = "this host has begun to set up another cluster. Repeat that command, or stop the Atoll \
-                     services and empty /etc/atoll and /var/lib/atoll";
-                return Err(CommandError::Failed(detail.to_owned()));
-            }
-            None => self.begin(&token).await?,
+
+        let unfinished = files::load_unfinished_plan()?;
+        if let Some(plan) = &unfinished
+            && (plan.shards.is_some() || files::read(files::CA_CERTIFICATE)? != token.ca_pem())
+        {
+            let detail = "this host has begun to set up another cluster. Repeat that command, or stop the Atoll \
+                 services and empty /etc/atoll and /var/lib/atoll";
+            return Err(CommandError::Failed(detail.to_owned()));
+        }
+
+        let client = connect_with_token(&token)?;
+        let lease = JoinLease::acquire(client.clone()).await;
+        let result = self.join(unfinished, &token, &client, output).await;
+        lease.release().await;
+        result
+    }
+
+    async fn join(
+        self,
+        unfinished: Option<HostPlan>,
+        token: &JoinToken,
+        client: &Client,
+        output: &CliOutput,
+    ) -> Result<(), CommandError> {
+        let plan = match unfinished {
+            Some(plan) => plan,
+            None => self.begin(token, client).await?,
         };
 
         let groups = Box::pin(join_cluster(&plan)).await?;
@@ -76,9 +98,9 @@ impl JoinArgs {
     }
 
     /// Checks the token and the host, and saves the cluster's credentials and the plan.
-    async fn begin(self, token: &JoinToken) -> Result<HostPlan, CommandError> {
+    async fn begin(self, token: &JoinToken, client: &Client) -> Result<HostPlan, CommandError> {
         let HostOptions { address, tls_name, zone, pg_bin } = self.host;
-        let cluster = request_admission(token).await?;
+        let cluster = request_admission(client).await?;
 
         let address = address.map_or_else(|| system::source_address(token.coordinator), Ok)?;
         let membership = plan_further_host(&cluster, address, self.replace, &super::random_hex(2));
@@ -98,32 +120,38 @@ impl JoinArgs {
     }
 }
 
-/// Presents the token to a coordinator whose certificate comes from the token's CA.
-async fn request_admission(token: &JoinToken) -> Result<HostAdmission, CommandError> {
-    let failed = |cause: String, step: &str| CommandError::Failed(format!("{cause}. Nothing was changed. {step}"));
-    let new_token = "Run `sudo atoll token` on a host of the cluster, and use that token";
-
+/// Returns a client that presents the token, and only to a coordinator whose certificate comes from the
+/// token's CA.
+fn connect_with_token(token: &JoinToken) -> Result<Client, CommandError> {
     let ca_file = tempfile::NamedTempFile::new().map_err(file_error("create", &std::env::temp_dir()))?;
     std::fs::write(&ca_file, token.ca_pem()).map_err(file_error("write", ca_file.path()))?;
 
     let url = format!("https://{}", token.coordinator);
     let client = client_builder(&url, Some(token.permit.as_str().into())).ca_file(ca_file.path()).build();
-    let client = client.map_err(|_| failed("the join token is damaged".to_owned(), new_token))?;
+    client.map_err(|_| not_admitted("the join token is damaged", NEW_TOKEN_HINT))
+}
 
+async fn request_admission(client: &Client) -> Result<HostAdmission, CommandError> {
     let error = match client.request(Method::POST, ADMIT_HOST_PATH).send().await {
         Ok(response) => return Ok(response.json()?),
         Err(error) => error,
     };
+
     Err(match error.api_error() {
-        Some(rejection) if error.is(ProblemCode::Unauthenticated) => failed(rejection.detail.clone(), new_token),
-        Some(rejection) => failed(rejection.detail.clone(), "Run `atoll doctor` on a host of the cluster"),
-        None => failed(
-            format!("failed to reach the token's cluster at {url}: {}", error_chain(&error)),
+        Some(rejection) if error.is(ProblemCode::Unauthenticated) => not_admitted(&rejection.detail, NEW_TOKEN_HINT),
+        Some(rejection) => not_admitted(&rejection.detail, "Run `atoll doctor` on a host of the cluster"),
+        None => not_admitted(
+            &format!("failed to reach the token's cluster at {}: {}", client.url(), error_chain(&error)),
             &format!(
-                "Check that host and the firewall. If the host is lost or its certificate is not accepted: {new_token}"
+                "Check that host and the firewall. If the host is lost or its certificate is not accepted: \
+                 {NEW_TOKEN_HINT}"
             ),
         ),
     })
+}
+
+fn not_admitted(cause: &str, next_step: &str) -> CommandError {
+    CommandError::Failed(format!("{cause}. Nothing was changed. {next_step}"))
 }
 
 /// Executes the plan, and returns the host's groups.
@@ -140,14 +168,19 @@ async fn join_cluster(plan: &HostPlan) -> Result<Vec<GroupInfo>, CommandError> {
     system::enable(COORDINATOR_UNIT)?;
     session::wait_for_coordinator(plan, &client).await?;
 
-    let workers = &plan.membership.workers;
-    for worker in workers {
-        make_room(worker, &client).await?;
+    let mut workers = Vec::new();
+    for worker in &plan.membership.workers {
+        if make_room(worker, &client).await? {
+            workers.push(worker.clone());
+        } else {
+            print_stderr(format_args!("omitting group {}, which another host has completed meanwhile", worker.group));
+            system::disable(&system::agent_unit(&worker.group))?;
+        }
     }
-    session::start_workers(plan, &client).await?;
+    session::start_workers(&workers, &client).await?;
 
     let mut groups = Vec::new();
-    for worker in workers {
+    for worker in &workers {
         groups.push(finish_group(worker, &client).await?);
     }
 
@@ -170,30 +203,27 @@ async fn remove_lost_coordinators(plan: &HostPlan, client: &Client) -> Result<()
     Ok(())
 }
 
-/// Lets an existing group admit the worker, and starts the removal of the one that it replaces.
+/// Lets an existing group admit the worker, and starts the removal of the one that it replaces. Returns
+/// false if the group is complete without the worker.
 ///
-/// The group may differ from the plan, after an earlier attempt or because another host joins too.
-async fn make_room(worker: &WorkerPlan, client: &Client) -> Result<(), CommandError> {
+/// The group may differ from the plan, after an earlier attempt or because a host with another token joins too.
+async fn make_room(worker: &WorkerPlan, client: &Client) -> Result<bool, CommandError> {
     let GroupList { groups } = get_with_retry(client, "/v1/admin/groups").await?.json()?;
-    let Some(group) = groups.into_iter().find(|group| group.group == worker.group) else { return Ok(()) };
+    let Some(group) = groups.into_iter().find(|group| group.group == worker.group) else { return Ok(true) };
 
     let members = group.members.into_iter().map(|member| member.worker);
     let (remove, staying): (Vec<_>, Vec<_>) = members.partition(|name| worker.replaces.as_ref() == Some(name));
     if staying.contains(&worker.name) {
-        return Ok(());
+        return Ok(true);
     }
 
     if staying.len() >= worker.replicas as usize {
-        return Err(CommandError::Failed(format!(
-            "another host has completed group {} meanwhile. Stop this host's Atoll services, remove its coordinator \
-             with `atoll coordinator remove`, empty /etc/atoll and /var/lib/atoll, and join again",
-            worker.group
-        )));
+        return Ok(false);
     }
 
     let request = ResizeGroupRequest { replicas: worker.replicas, remove };
     retry_transient(async || request_size(&worker.group, &request, client).await).await?;
-    Ok(())
+    Ok(true)
 }
 
 /// Waits until the worker is in sync, and its group has done all that it can without further hosts.
@@ -218,6 +248,10 @@ async fn finish_group(worker: &WorkerPlan, client: &Client) -> Result<GroupInfo,
 }
 
 fn describe_next_step(groups: &[GroupInfo]) -> &'static str {
+    if groups.is_empty() {
+        return "It runs only a coordinator, because other hosts have completed its groups.";
+    }
+
     let is_incomplete = groups.iter().any(|group| group.write_quorum == 1);
     let is_empty = groups.iter().all(|group| group.shards == 0);
 

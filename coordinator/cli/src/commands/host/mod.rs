@@ -9,6 +9,7 @@ mod certificates;
 mod files;
 mod init;
 mod join;
+mod lease;
 mod plan;
 mod primaries;
 mod session;

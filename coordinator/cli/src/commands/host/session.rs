@@ -2,7 +2,7 @@
 //! processes.
 
 use super::files::{self, ADMIN_KEY, CA_CERTIFICATE, CERTIFICATE, CLUSTER_SECRET, KEY};
-use super::plan::HostPlan;
+use super::plan::{HostPlan, WorkerPlan};
 use super::system::{self, COORDINATOR_UNIT};
 use crate::commands::connection::client_builder;
 use crate::commands::poll::POLL_INTERVAL;
@@ -57,13 +57,13 @@ pub(super) async fn wait_for_coordinator(plan: &HostPlan, client: &Client) -> Re
 }
 
 /// Starts the agents, and waits until all have registered.
-pub(super) async fn start_workers(plan: &HostPlan, client: &Client) -> Result<(), CommandError> {
-    for worker in &plan.membership.workers {
+pub(super) async fn start_workers(workers: &[WorkerPlan], client: &Client) -> Result<(), CommandError> {
+    for worker in workers {
         print_stderr(format_args!("starting worker {} of group {}", worker.name, worker.group));
         system::enable(&system::agent_unit(&worker.group))?;
     }
 
-    for worker in &plan.membership.workers {
+    for worker in workers {
         let has_registered = async || {
             let WorkerList { workers } = client.get("/v1/admin/workers").await?.json()?;
             Ok(workers.iter().any(|registered| registered.worker == worker.name).then_some(()))

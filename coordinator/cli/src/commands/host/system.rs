@@ -108,6 +108,12 @@ pub(super) fn enable(unit: &str) -> Result<(), CommandError> {
     Ok(())
 }
 
+/// Stops a unit, and no longer starts it at boot.
+pub(super) fn disable(unit: &str) -> Result<(), CommandError> {
+    run(Command::new("systemctl").args(["disable", "--now", unit])).map_err(CommandError::Failed)?;
+    Ok(())
+}
+
 /// Returns a program's standard output without surrounding whitespace, or a description of its failure.
 fn run(command: &mut Command) -> Result<String, String> {
     let program = command.get_program().to_string_lossy().into_owned();
