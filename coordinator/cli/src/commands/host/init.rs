@@ -45,7 +45,7 @@ impl InitArgs {
     pub(crate) async fn run(self, output: &CliOutput) -> Result<(), CommandError> {
         system::check_installation()?;
         let plan = match files::load_unfinished_plan()? {
-            Some(plan) if plan.shards.is_some() => plan,
+            Some(plan) if plan.shards.is_some() => self.host.check_unchanged(&plan).map(|()| plan)?,
             Some(_) => {
                 return Err(CommandError::Failed(
                     "this host has begun to join a cluster: run `atoll join` again".to_owned(),

@@ -82,7 +82,7 @@ impl JoinArgs {
         output: &CliOutput,
     ) -> Result<(), CommandError> {
         let plan = match unfinished {
-            Some(plan) => plan,
+            Some(plan) => self.host.check_unchanged(&plan).map(|()| plan)?,
             None => self.begin(token, client).await?,
         };
 
@@ -103,6 +103,10 @@ impl JoinArgs {
         let cluster = request_admission(client).await?;
 
         let address = address.map_or_else(|| system::source_address(token.coordinator), Ok)?;
+        if address.is_loopback() && !token.coordinator.ip().is_loopback() {
+            return Err(not_admitted("other hosts cannot reach a loopback address", "Correct or omit --address"));
+        }
+
         let membership = plan_further_host(&cluster, address, self.replace, &super::random_hex(2));
         let membership = membership.map_err(CommandError::Failed)?;
 

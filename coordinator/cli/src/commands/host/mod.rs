@@ -2,7 +2,7 @@
 //! under systemd.
 //!
 //! Both setup commands first check everything that they can, and change nothing until then. They then
-//! save a [`plan::HostPlan`] and execute it. Every later step can be repeated, so running the command again
+//! save a [`HostPlan`] and execute it. Every later step can be repeated, so running the command again
 //! continues an interrupted setup.
 
 mod certificates;
@@ -21,6 +21,7 @@ pub(crate) use join::{JOIN_HELP, JoinArgs};
 pub(crate) use token::TokenArgs;
 
 use crate::output::error::CommandError;
+use plan::HostPlan;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -42,6 +43,24 @@ struct HostOptions {
     /// Directory of the PostgreSQL binaries. By default, the usual locations are searched.
     #[arg(long, value_name = "DIR")]
     pg_bin: Option<PathBuf>,
+}
+
+impl HostOptions {
+    /// Fails if an option contradicts the plan of an interrupted setup, which would ignore it.
+    fn check_unchanged(&self, plan: &HostPlan) -> Result<(), CommandError> {
+        let is_changed = self.address.is_some_and(|address| address != plan.address)
+            || (self.zone.is_some() && self.zone != plan.zone);
+        if !is_changed {
+            return Ok(());
+        }
+
+        Err(CommandError::Failed(format!(
+            "this host has begun its setup at {address}, with another --address or --zone. Omit them to continue. \
+             To start again, stop the Atoll services, and empty /etc/atoll and /var/lib/atoll. If the cluster lists \
+             this host, then join with --replace {address}",
+            address = plan.address
+        )))
+    }
 }
 
 /// Returns `bytes` random bytes as hexadecimal digits.
