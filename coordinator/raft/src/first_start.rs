@@ -51,7 +51,10 @@ pub(super) async fn obtain_identity(
     may_create: bool,
 ) -> CoordinatorIdentity {
     if peers.is_empty() && !may_create {
-        tracing::warn!("cannot join a cluster: cluster.join lists no other coordinator");
+        tracing::warn!(
+            "cannot join a cluster: cluster.join lists no other coordinator; add one, or if none has its data, see \
+             \"Recover the catalog\" in docs/how-to/coordinators.md"
+        );
     }
 
     let mut failures = FailureStreak::default();
