@@ -15,11 +15,14 @@ begin
     -- PostgreSQL plans a branch of UNION ALL separately if it has a WHERE clause. It then sends filters to
     -- the workers, but no sorts or aggregates, which would use the workers' collation. The empty branch
     -- extends this to a collection with one table.
+    --
+    -- jsonb compares strings by the database's collation, and postgres_fdw does not know that. `#> '{}'`
+    -- returns its input, but is never sent to a worker, so all conditions on `metadata` run here.
     for target in
         with branches as (
             select collection,
-                   format('select namespace, key, value collate "default" as value, metadata, tags, version, '
-                          'created_at, updated_at, expires_at, ttl_seconds%s from %I.%I',
+                   format('select namespace, key, value collate "default" as value, metadata #> ''{}'' as metadata, '
+                          'tags, version, created_at, updated_at, expires_at, ttl_seconds%s from %I.%I',
                           case when vector_type is not null then ', embedding' end,
                           plan ->> 'table_schema', name) as query
               from jsonb_to_recordset(plan -> 'tables') as (name text, collection text, vector_type text)),

@@ -17,7 +17,7 @@ const NAMESPACES: usize = 24;
 const WORDS: [&str; 5] = ["apple", "Banana", "cherry", "Date", "éclair"];
 const COUNT: &str = "select count(*) from atoll.notes";
 /// `{notes}` stands for the view or the plain table. Every query returns rows.
-const QUERIES: [&str; 7] = [
+const QUERIES: [&str; 8] = [
     "select (count(*), count(distinct value), avg((metadata ->> 'n')::int), max(value), sum(embedding))::text
        from {notes}",
     "select (c.plan, count(*), sum((n.metadata ->> 'n')::int))::text
@@ -26,6 +26,7 @@ const QUERIES: [&str; 7] = [
     "select value from {notes} order by value",
     "select metadata ->> 'word' from {notes} order by metadata ->> 'word'",
     "select count(*) from {notes} where value < 'c'",
+    r#"select count(*) from {notes} where metadata['word'] < '"c"'"#,
     "select (namespace, key, tags)::text from {notes} order by embedding <-> '[40.2,1,0]' limit 5",
 ];
 
