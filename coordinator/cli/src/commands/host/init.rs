@@ -87,6 +87,7 @@ impl InitArgs {
             ca_key: ca.key,
         };
 
+        system::disable_former_agents()?;
         files::begin_setup(&plan, &secrets, &ca.certificate, &tls_name)?;
         Ok(plan)
     }

@@ -119,6 +119,7 @@ impl JoinArgs {
         let plan = HostPlan { address, zone, pg_bin, shards: None, membership };
         system::check_ports(&plan)?;
 
+        system::disable_former_agents()?;
         files::begin_setup(&plan, &cluster.secrets, &token.ca_pem(), &tls_name)?;
         Ok(plan)
     }

@@ -9,6 +9,7 @@ use std::process::Command;
 
 const SERVICE_USER: &str = "atoll";
 pub(super) const COORDINATOR_UNIT: &str = "atoll-coordinator";
+const ENABLED_UNITS_DIR: &str = "/etc/systemd/system/multi-user.target.wants";
 const INSTALL_HINT: &str = "see docs/how-to/install.md";
 
 /// Fails unless this process is root on a host with systemd, Atoll's units and its user.
@@ -111,6 +112,19 @@ pub(super) fn enable(unit: &str) -> Result<(), CommandError> {
 /// Stops a unit, and no longer starts it at boot.
 pub(super) fn disable(unit: &str) -> Result<(), CommandError> {
     run(Command::new("systemctl").args(["disable", "--now", unit])).map_err(CommandError::Failed)?;
+    Ok(())
+}
+
+/// Disables the agents of an earlier setup, which would otherwise fail at every boot without their files.
+pub(super) fn disable_former_agents() -> Result<(), CommandError> {
+    let Ok(enabled) = std::fs::read_dir(ENABLED_UNITS_DIR) else { return Ok(()) };
+
+    for entry in enabled.flatten() {
+        let unit = entry.file_name().to_string_lossy().into_owned();
+        if unit.starts_with(&agent_unit("")) {
+            disable(&unit)?;
+        }
+    }
     Ok(())
 }
 
