@@ -9,6 +9,10 @@ use std::fmt;
 /// and returns a [`SqlAccessAck`].
 pub const SQL_ACCESS_PATH: &str = "/agent/v1/sql-access";
 
+/// The `application_name` of the session in which an agent watches the logins' sessions. The session
+/// exists only while the agent runs, and so while it would stop a primary that has been replaced.
+pub const WATCHDOG_APPLICATION_NAME: &str = "atoll-watchdog";
+
 /// A PostgreSQL login that reads all namespaces. It never changes: a replacement has a new verifier.
 ///
 /// Unknown fields are rejected, because ignoring a restriction would widen the login's access.

@@ -2,6 +2,8 @@
 //!
 //! A session can disable its own timeouts, so PostgreSQL alone cannot keep it from stalling a cutover,
 //! a drop or `VACUUM`. The rules are in `sql/sessions.sql`. They also apply on managed standbys.
+//!
+//! `atoll sql link` reads a server only while this task's session exists.
 
 use super::snapshot_ages::SnapshotAges;
 use super::sql::roles;
@@ -10,11 +12,14 @@ use crate::postgres::error::PgError;
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;
 use atoll_proto::error_chain;
+use atoll_proto::internal::sql_access::WATCHDOG_APPLICATION_NAME;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// PostgreSQL ends a frozen agent's session after the default lease of a primary.
+const SESSION_OPTIONS: &str = "-c idle_session_timeout=2500";
 /// The interval while a login has a session. It is below the agent's shortest `lock_timeout`.
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,7 +70,7 @@ async fn check(
 ) -> Result<bool, PgError> {
     let connect = async {
         let options = socket.cloned().unwrap_or_else(|| worker.connect_options());
-        options.connect(STATEMENT_TIMEOUT).await
+        options.open(&options.database, WATCHDOG_APPLICATION_NAME, STATEMENT_TIMEOUT, SESSION_OPTIONS).await
     };
     let session = idle_connection.take_or_connect(worker, Box::pin(connect)).await?;
 

@@ -8,6 +8,7 @@ declare
     server record;
     source record;
     detail text;
+    has_agent boolean;
 begin
     execute format('create schema %I', table_schema);
 
@@ -38,6 +39,11 @@ begin
         exception when others then
             raise exception using errcode = sqlstate, message = sqlerrm;
         end;
+
+        execute format($ddl$
+            create foreign table %I.%I (application_name text) server %2$I
+                options (schema_name 'pg_catalog', table_name 'pg_stat_activity', use_remote_estimate 'false')
+        $ddl$, table_schema, server.name);
     end loop;
 
     for source in
@@ -80,5 +86,21 @@ begin
                                      source.schema, source.collection, source."group", sqlerrm),
                     hint = 'check `atoll doctor`, and try again';
         end;
+    end loop;
+
+    -- An agent opens its session up to 1 s after the first login was created, or after a promotion.
+    for server in
+        select * from jsonb_to_recordset(plan -> 'servers') as (name text, "group" text)
+         where plan -> 'tables' @> jsonb_build_array(jsonb_build_object('server', name))
+    loop
+        execute format('select exists (select from %I.%I where application_name = %L)',
+                       table_schema, server.name, plan ->> 'watchdog')
+           into has_agent;
+
+        if not has_agent then
+            raise object_not_in_prerequisite_state using
+                message = format('the primary of group %s has no running agent', server."group"),
+                hint = 'check `atoll doctor`, and try again';
+        end if;
     end loop;
 end $$

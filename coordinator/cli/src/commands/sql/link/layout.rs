@@ -4,6 +4,7 @@ use crate::output::error::CommandError;
 use atoll_client::Client;
 use atoll_proto::api::collection::{CollectionList, CollectionState};
 use atoll_proto::api::sql::{SqlShard, SqlShardList};
+use atoll_proto::internal::sql_access::WATCHDOG_APPLICATION_NAME;
 use atoll_proto::{CollectionName, Distribution, SqlLoginName, VectorType};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -35,6 +36,8 @@ pub(super) struct LinkPlan<'a> {
     pub(super) login: &'a SqlLoginName,
     role: String,
     pub(super) ca_file: Option<&'a str>,
+    /// The `application_name` of the session that shows that a server's agent is running.
+    watchdog: &'static str,
     servers: Vec<ForeignServer<'a>>,
     tables: Vec<ForeignTable<'a>>,
 }
@@ -42,7 +45,9 @@ pub(super) struct LinkPlan<'a> {
 /// A group's primary.
 #[derive(Debug, Serialize)]
 struct ForeignServer<'a> {
+    /// Also the name of the foreign table that lists the server's sessions.
     name: String,
+    group: &'a str,
     host: &'a str,
     port: u16,
     database: &'a str,
@@ -93,7 +98,7 @@ impl Layout {
         let mut servers = BTreeMap::new();
         for SqlShard { group, host, port, database, tls, .. } in self.shards.iter().chain([&self.reference]) {
             let name = format!("{table_schema}_{}", servers.len() + 1);
-            servers.entry(group).or_insert(ForeignServer { name, host, port: *port, database, tls: *tls });
+            servers.entry(group).or_insert(ForeignServer { name, group, host, port: *port, database, tls: *tls });
         }
 
         let mut tables = Vec::new();
@@ -113,7 +118,16 @@ impl Layout {
             }));
         }
 
-        LinkPlan { table_schema, login, role: login.role(), ca_file, servers: servers.into_values().collect(), tables }
+        let servers = servers.into_values().collect();
+        LinkPlan {
+            table_schema,
+            login,
+            role: login.role(),
+            ca_file,
+            watchdog: WATCHDOG_APPLICATION_NAME,
+            servers,
+            tables,
+        }
     }
 }
 

@@ -18,19 +18,31 @@ begin
     --
     -- jsonb compares strings by the database's collation, and postgres_fdw does not know that. `#> '{}'`
     -- returns its input, but is never sent to a worker, so all conditions on `metadata` run here.
+    --
+    -- Only its agent stops a replaced primary. Each query therefore first checks that the agents are running.
     for target in
         with branches as (
-            select collection,
+            select collection, server,
                    format('select namespace, key, value collate "default" as value, metadata #> ''{}'' as metadata, '
                           'tags, version, created_at, updated_at, expires_at, ttl_seconds%s from %I.%I',
                           case when vector_type is not null then ', embedding' end,
                           plan ->> 'table_schema', name) as query
-              from jsonb_to_recordset(plan -> 'tables') as (name text, collection text, vector_type text)),
+              from jsonb_to_recordset(plan -> 'tables') as (name text, server text, collection text, vector_type text)),
+        agent_checks as (
+            select name as server,
+                   format('(select case when exists (select from %I.%I where application_name = %L) '
+                          'then true else %I._fail(%L) end)',
+                          plan ->> 'table_schema', name, plan ->> 'watchdog', link_schema,
+                          format('the linked primary of group %s has no running agent, and may have been replaced; '
+                                 'run `atoll sql link` again', "group")) as condition
+              from jsonb_to_recordset(plan -> 'servers') as (name text, "group" text)),
         definitions as (
             select collection,
-                   string_agg(query || ' where expires_at is null or expires_at > now() union all ', '' order by query)
-                       || min(query) || ' where false' as query
+                   format('select * from (%s %s where false) as entries where %s',
+                          string_agg(query || ' where expires_at is null or expires_at > now() union all ', '' order by query),
+                          min(query), string_agg(distinct condition, ' and ')) as query
               from branches
+              join agent_checks using (server)
              group by collection)
         select coalesce(collection, old_view) as name, query, old_view is not null as is_linked
           from definitions

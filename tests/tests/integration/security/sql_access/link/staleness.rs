@@ -7,7 +7,10 @@ use cluster_tests::cluster::moves;
 use cluster_tests::cluster::reshard::{self, ReshardRequest};
 use cluster_tests::cluster::sql::{self, SqlSession};
 use cluster_tests::cluster::standbys::{self, PRIMARY_LOSS_LOGS};
+use cluster_tests::support::poll;
+use cluster_tests::support::processes::signal;
 use cluster_tests::{Cluster, ClusterOptions};
+use rustix::process::Signal;
 
 /// Pauses a job after its cutover, while the source still has the old rows.
 const BEFORE_CLEANUP: &str = "before-drop_retired_schema";
@@ -104,6 +107,42 @@ async fn stale_link_fails_after_a_switchover_while_the_old_primary_is_readable()
     database.assert_equals_single_table().await;
     assert_eq!(database.rows(LABELS).await, WORDS);
 
+    database.server.kill().await;
+    let other_logs = [ACCESS_RETRY_LOG, "PostgreSQL is unavailable", "desired state"];
+    cluster.finish(&[&WORKER_LOSS_LOGS[..], &PRIMARY_LOSS_LOGS[..], &other_logs[..]].concat()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres_fdw"]
+async fn stale_link_fails_after_a_failover_while_the_old_primarys_agent_is_frozen() {
+    let options = ClusterOptions { shards: 1, ..ClusterOptions::new("link_frozen_agent") };
+    let cluster = Cluster::start(options.replicas(3)).await;
+    let client = cluster.client();
+    standbys::wait_until_healthy(&client).await;
+    let database = UserDatabase::start(&cluster).await;
+    database.link(&[]).await.expect(0);
+    database.assert_equals_single_table().await;
+
+    let old = standbys::primary(&client, "g1").await;
+    let frozen = cluster.layout().workers.into_iter().find(|worker| worker.name == old).unwrap();
+    signal(frozen.agent_pid, Signal::STOP);
+    poll::until("the failover", TIMEOUT, async || {
+        let group = standbys::group(&client, "g1").await;
+        let has_failed_over = group["primary"] != *old && group["phase"] == "steady";
+        if has_failed_over { Ok(()) } else { Err(group.to_string()) }
+    })
+    .await;
+    database.write_batch(1).await;
+
+    assert_eq!(sql::rows(&frozen.socket_dsn(), "select pg_is_in_recovery()").await, ["f"]);
+    database.assert_fails(COUNT, "has no running agent").await;
+    database.assert_fails("select key from atoll.notes where namespace = 'n1' limit 1", "has no running agent").await;
+
+    database.link(&[]).await.expect(0);
+    database.assert_equals_single_table().await;
+
+    signal(frozen.agent_pid, Signal::CONT);
+    standbys::wait_until_healthy(&client).await;
     database.server.kill().await;
     let other_logs = [ACCESS_RETRY_LOG, "PostgreSQL is unavailable", "desired state"];
     cluster.finish(&[&WORKER_LOSS_LOGS[..], &PRIMARY_LOSS_LOGS[..], &other_logs[..]].concat()).await;
