@@ -66,7 +66,7 @@ fn find_members(catalog: &Catalog, group: &Group, names: &[String]) -> ApiResult
     let mut members = BTreeSet::new();
     for (index, name) in names.iter().enumerate() {
         let Some(member) = group.members.iter().find(|id| catalog.workers[id].name.as_str() == name) else {
-            let detail = format!("{name} is not a member of group {}; see `atoll group list`", group.name);
+            let detail = format!("{name} is not a member of group {}; omit it if it is already removed", group.name);
             return Err(Problem::invalid(format!("/remove/{index}"), detail).into());
         };
         members.insert(*member);
