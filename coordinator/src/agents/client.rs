@@ -20,7 +20,7 @@ use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse};
 use atoll_proto::internal::namespace_usage::{NAMESPACE_USAGE_PATH, UsageRequest, UsageResponse};
 use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
 use atoll_proto::internal::server_issue::{ISSUES_PATH, ServerIssue};
-use atoll_proto::internal::sql_access::{SQL_ACCESS_PATH, SqlAccessAck};
+use atoll_proto::internal::sql_access::{GROUP_REMOVAL_PATH, GroupRemoval, SQL_ACCESS_PATH, SqlAccessAck};
 use atoll_raft::CatalogNode;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -193,6 +193,16 @@ impl AgentClient {
         deadline: Instant,
     ) -> Result<SqlAccessAck, CallError> {
         self.send(AgentRequest::put(agent_url, SQL_ACCESS_PATH, desired), deadline).await
+    }
+
+    /// Reports the removal of the agent's group, and waits until it has revoked its SQL logins. Idempotent.
+    pub async fn report_group_removal(
+        &self,
+        agent_url: &str,
+        removal: &GroupRemoval,
+        deadline: Instant,
+    ) -> Result<(), CallError> {
+        self.send(AgentRequest::post(agent_url, GROUP_REMOVAL_PATH, removal), deadline).await
     }
 
     /// Sends the agent a command to execute one step of a shard move.

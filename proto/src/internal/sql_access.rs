@@ -1,6 +1,6 @@
 //! SQL logins as the catalog stores them and as agents receive them.
 
-use crate::SqlLoginName;
+use crate::{GroupId, SqlLoginName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,9 +9,19 @@ use std::fmt;
 /// and returns a [`SqlAccessAck`].
 pub const SQL_ACCESS_PATH: &str = "/agent/v1/sql-access";
 
+/// Agent endpoint: `POST` takes a [`GroupRemoval`], and returns null once the server admits no login.
+pub const GROUP_REMOVAL_PATH: &str = "/agent/v1/group-removal";
+
 /// The `application_name` of the session in which an agent watches the logins' sessions. The session
 /// exists only while the agent runs, and so while it would stop a primary that has been replaced.
 pub const WATCHDOG_APPLICATION_NAME: &str = "atoll-watchdog";
+
+/// Names a group that the catalog has removed. A removal is permanent, so a late message does no harm.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupRemoval {
+    pub cluster_id: String,
+    pub group: GroupId,
+}
 
 /// A PostgreSQL login that reads all namespaces. It never changes: a replacement has a new verifier.
 ///

@@ -38,7 +38,7 @@ use atoll_proto::internal::moves::{MOVE_PATH, MoveCommand, MoveResponse, PERMANE
 use atoll_proto::internal::namespace_usage::{NAMESPACE_USAGE_PATH, UsageRequest, UsageResponse};
 use atoll_proto::internal::replication::{MemberReport, STATE_UPDATE_PATH, StateUpdate};
 use atoll_proto::internal::server_issue::{ISSUES_PATH, ServerIssue};
-use atoll_proto::internal::sql_access::{SQL_ACCESS_PATH, SqlAccessAck};
+use atoll_proto::internal::sql_access::{GROUP_REMOVAL_PATH, GroupRemoval, SQL_ACCESS_PATH, SqlAccessAck};
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -104,6 +104,7 @@ pub async fn serve(
         .route(DESIRED_STATE_PATH, put(put_desired_state))
         .route(CATALOG_PATH, put(put_catalog_copy).get(get_stored_catalog))
         .route(SQL_ACCESS_PATH, put(put_sql_access))
+        .route(GROUP_REMOVAL_PATH, post(post_group_removal))
         .route(ARCHIVE_STATUS_PATH, get(get_archive_status))
         .route(ARCHIVE_COMMAND_PATH, post(post_archive_command))
         .route(MOVE_PATH, put(put_move_command))
@@ -249,6 +250,21 @@ async fn put_sql_access(
 
     let ack = state.access.apply(desired).await;
     ack.map(Json).map_err(|error| ProblemResponse(Problem::new(ProblemCode::ShardUnavailable, error_chain(&error))))
+}
+
+async fn post_group_removal(
+    State(state): State<AgentApiState>,
+    body: Result<Json<GroupRemoval>, JsonRejection>,
+) -> Result<Json<()>, ProblemResponse> {
+    let Json(removal) = body?;
+    let unavailable = |detail: String| ProblemResponse(Problem::new(ProblemCode::ShardUnavailable, detail));
+
+    let membership = state.worker.membership();
+    if !membership.is_some_and(|own| own.cluster_id == removal.cluster_id && own.group == removal.group) {
+        return Err(unavailable("the worker belongs to another group".to_owned()));
+    }
+
+    state.access.revoke_all().await.map(Json).map_err(|error| unavailable(error_chain(&error)))
 }
 
 /// Accepts the group's replication state from a coordinator, and returns the member's report.

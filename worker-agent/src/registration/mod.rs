@@ -116,6 +116,12 @@ impl WorkerRegistrar {
                 self.worker.config.poll_interval()
             }
             Err(error) => {
+                if let RegistrationError::Rejected(problem) = &error
+                    && problem.code == ProblemCode::WorkerRemoved
+                {
+                    self.worker.mark_removed();
+                }
+
                 self.coordinator_index = (self.coordinator_index + 1) % urls.len();
                 self.consecutive_failures += 1;
                 self.log_failed_attempt(&url, &error);

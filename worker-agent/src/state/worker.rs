@@ -36,6 +36,8 @@ pub struct WorkerContext {
     pub stanza: OnceLock<Stanza>,
     /// True if the server is a member of a replicated group but not its active primary.
     passive: AtomicBool,
+    /// True once a coordinator has reported that the catalog removed this worker.
+    removed: AtomicBool,
     connect_options: watch::Sender<ConnectOptions>,
     identity: Mutex<WorkerIdentity>,
     identity_file: PathBuf,
@@ -139,6 +141,7 @@ impl WorkerContext {
             metrics: AgentMetrics::new(),
             stanza: OnceLock::new(),
             passive: AtomicBool::new(false),
+            removed: AtomicBool::new(false),
             connect_options: watch::Sender::new(connect_options),
             identity: Mutex::new(identity),
             identity_file,
@@ -149,6 +152,16 @@ impl WorkerContext {
     /// primary.
     pub fn is_passive(&self) -> bool {
         self.passive.load(Ordering::Acquire)
+    }
+
+    /// Returns true if the worker was removed. Its copies of reference collections then receive no writes.
+    pub fn is_removed(&self) -> bool {
+        self.removed.load(Ordering::Acquire)
+    }
+
+    /// Records the worker's removal until the agent stops.
+    pub fn mark_removed(&self) {
+        self.removed.store(true, Ordering::Release);
     }
 
     /// Suspends or resumes the tasks that use the server.

@@ -86,6 +86,16 @@ impl AccessReconciler {
         }
     }
 
+    /// Revokes all logins, because the worker was removed and its reference collections become stale.
+    ///
+    /// # Errors
+    ///
+    /// See [`AccessError`]. The background task keeps retrying.
+    pub async fn revoke_all(&self) -> Result<(), AccessError> {
+        self.worker.mark_removed();
+        self.reconcile(CatalogVersion(0)).await.map(drop)
+    }
+
     /// Runs passes until `stop` is cancelled. The periodic ones remove expired logins and undo manual
     /// changes.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
@@ -149,7 +159,7 @@ impl AccessReconciler {
 
         let now_s = Timestamp::now().as_second();
         let mut logins: Logins = desired.sql_logins.clone();
-        logins.retain(|_, login| !login.is_expired(now_s));
+        logins.retain(|_, login| !login.is_expired(now_s) && !self.worker.is_removed());
         if logins.is_empty() && state.unused_server == Some(started_at_us) {
             return Ok(PassOutcome::default());
         }

@@ -41,7 +41,7 @@ pub async fn run(worker: Arc<WorkerContext>, socket: Option<ConnectOptions>, sto
             }
 
             let mut has_sessions = false;
-            if Instant::now() < active_until {
+            if Instant::now() < active_until && !worker.is_removed() {
                 match check(&worker, socket.as_ref(), &mut idle_connection, &mut snapshots).await {
                     Ok(found) => has_sessions = found,
                     // The health check reports a server that is down.

@@ -4,6 +4,7 @@
 
 use super::cluster::role_name;
 use super::propose::commit_command;
+use crate::agents::AgentClient;
 use crate::control::recovery::check_no_orphaned_rows;
 use crate::http::extract::json::Json;
 use crate::http::extract::request_options::RequestOptions;
@@ -14,14 +15,18 @@ use atoll_core::catalog::{CatalogCommand, CommandRejection, Group};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::api::admin::{GroupInfo, GroupList, GroupState, MemberInfo, WalPositionInfo};
 use atoll_proto::internal::replication::{ReplayLag, WalPosition};
-use atoll_proto::{GroupId, WorkerId};
+use atoll_proto::internal::sql_access::GroupRemoval;
+use atoll_proto::{GroupId, WorkerId, error_chain};
 use axum::extract::State;
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Default timeout for comparing the copies of reference collections before a group is removed.
 const DEFAULT_COMPARE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest wait for a removed group to revoke its SQL logins. Reference collections accept no writes meanwhile.
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// List groups.
 #[utoipa::path(get, path = "/v1/admin/groups", tag = "admin",
@@ -127,7 +132,7 @@ pub(crate) async fn remove(
         commit_command(&app, CatalogCommand::MarkCopiesStale { collection, groups }, &options).await?;
     }
 
-    let removal = Box::pin(commit_command(&app, CatalogCommand::RemoveGroup { id, lost }, &options));
+    let removal = Box::pin(commit_removal(&app, id, lost, &options));
     if lost {
         removal.await?;
     } else {
@@ -136,6 +141,24 @@ pub(crate) async fn remove(
 
     tracing::info!(group = name, %id, "group removed");
     Ok(Json(group_list(&app)))
+}
+
+/// Removes the group, and has its primary revoke the SQL logins, which could read stale reference
+/// collections there. An agent that misses the message revokes them after its next registration.
+async fn commit_removal(app: &AppState, id: GroupId, lost: bool, options: &RequestOptions) -> ApiResult<()> {
+    let routing = app.node.routing_table();
+    commit_command(app, CatalogCommand::RemoveGroup { id, lost }, options).await?;
+
+    let catalog = &routing.catalog;
+    let Some((cluster_id, group)) = catalog.cluster_id().zip(catalog.groups.get(&id)) else { return Ok(()) };
+    let removal = GroupRemoval { cluster_id: cluster_id.to_owned(), group: id };
+
+    let agents = AgentClient::with_relays(&app.node);
+    let deadline = Instant::now() + REVOKE_TIMEOUT;
+    if let Err(error) = agents.report_group_removal(&catalog.primary(group).agent_url, &removal, deadline).await {
+        tracing::info!(group = %group.name, error = error_chain(&error), "failed to report the removal to the group");
+    }
+    Ok(())
 }
 
 async fn set_state(

@@ -11,6 +11,7 @@ use cluster_tests::support::poll;
 use cluster_tests::support::processes::signal;
 use cluster_tests::{Cluster, ClusterOptions};
 use rustix::process::Signal;
+use serde_json::json;
 
 /// Pauses a job after its cutover, while the source still has the old rows.
 const BEFORE_CLEANUP: &str = "before-drop_retired_schema";
@@ -173,6 +174,42 @@ async fn reference_view_reads_the_serving_copy_on_a_group_without_shards() {
 
     database.server.kill().await;
     cluster.finish(&[ACCESS_RETRY_LOG]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres_fdw"]
+async fn stale_link_fails_once_the_group_with_the_serving_copy_is_removed() {
+    let options = ClusterOptions { shards: 2, ..ClusterOptions::new("link_removal") };
+    let cluster = Cluster::start(options.workers(2).short_intervals()).await;
+    let client = cluster.client();
+    let database = UserDatabase::start(&cluster).await;
+    create_labels(&client).await;
+
+    let location = client.get("/v1/collections/labels/namespaces/all").await.expect(200).json();
+    let serving = location["group"].as_str().unwrap();
+    let removed = cluster.layout().workers.into_iter().find(|worker| worker.group == serving).unwrap();
+    database.atoll.run(&["group", "drain", serving]).await.expect(0);
+    database.link(&[]).await.expect(0);
+    assert_eq!(database.rows(LABELS).await, WORDS);
+
+    // The removal is rejected until the drain's cleanup has ended.
+    poll::until("the removal", TIMEOUT, async || match database.atoll.run(&["group", "remove", serving]).await {
+        run if run.code == 0 => Ok(()),
+        run => Err(run.stderr),
+    })
+    .await;
+    database.assert_fails(LABELS, "could not connect").await;
+
+    let entries = json!({"entries": [{"namespace": "all", "key": "new", "value": "new"}]});
+    client.post("/v1/collections/labels/entries", &entries).await.expect(200);
+    let old_count = sql::rows(&removed.owner_dsn(), "select count(*) from atoll_reference.labels").await;
+    assert_eq!(old_count, [WORDS.len().to_string()]);
+
+    database.link(&[]).await.expect(0);
+    assert_eq!(database.rows(LABELS).await.len(), WORDS.len() + 1);
+
+    database.server.kill().await;
+    cluster.finish(&[ACCESS_RETRY_LOG, "registration rejected"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
