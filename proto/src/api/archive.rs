@@ -133,9 +133,9 @@ pub struct ArchiveVerification {
 
 impl ArchiveStatus {
     /// Returns the earliest Unix time in milliseconds that is known to follow the oldest base backup
-    /// that has neither corrupt pages nor a later gap in the WAL.
+    /// that is intact and precedes no gap in the WAL.
     pub fn restorable_from_unix_ms(&self) -> Option<i64> {
-        let oldest = self.backups.iter().find(|backup| !backup.has_corrupt_pages && !backup.precedes_gap)?;
+        let oldest = self.backups.iter().find(|backup| backup.is_intact() && !backup.precedes_gap)?;
         Some(oldest.follows_at_unix_ms())
     }
 
@@ -160,12 +160,20 @@ pub struct BaseBackup {
     /// Whether pgBackRest copied pages with invalid checksums.
     #[serde(default)]
     pub has_corrupt_pages: bool,
-    /// Whether a later WAL segment is missing, so that the backup does not lead to the present.
+    /// Whether the last verification found damage in a file that makes the backup consistent.
+    #[serde(default)]
+    pub has_damaged_files: bool,
+    /// Whether a later WAL segment is missing or damaged, so that the backup does not lead to the present.
     #[serde(default)]
     pub precedes_gap: bool,
 }
 
 impl BaseBackup {
+    /// Returns true if the backup has no known corrupt page or damaged file.
+    pub fn is_intact(&self) -> bool {
+        !self.has_corrupt_pages && !self.has_damaged_files
+    }
+
     /// Returns the earliest Unix time in milliseconds that is known to follow the backup's end.
     pub fn follows_at_unix_ms(&self) -> i64 {
         (self.finished_unix_s + 1) * 1_000

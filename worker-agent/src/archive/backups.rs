@@ -1,6 +1,6 @@
-//! Takes base backups on schedule, and records restore points in the repository.
+//! Takes base backups on schedule, and records restore points and damage in the repository.
 //!
-//! One task does both, because pgBackRest cannot annotate a backup while it takes another. It
+//! One task does all of this, because pgBackRest cannot annotate a backup while it takes another. It
 //! deletes the expired backups and WAL after each backup that has no corrupt pages.
 
 use super::state::BackupKind;
@@ -54,9 +54,11 @@ pub(super) async fn run(archiver: &Archiver, stanza: &Stanza, timeline: u32) {
 /// Records the pending restore points, and takes a base backup if one is due or required.
 async fn update_repository(archiver: &Archiver, stanza: &Stanza, timeline: u32) -> Result<(), ArchiveError> {
     let info = archiver.read_repository(stanza).await?;
-    // A point that cannot be recorded must not prevent backups.
-    let recorded = record_points(archiver, stanza, &info.listing.status.backups).await;
+    // A failure to record must not prevent backups.
+    let points_recorded = record_points(archiver, stanza, &info.listing.status.backups).await;
+    let recorded = points_recorded.and(record_damage(archiver, &info).await);
 
+    // `info` lacks the new damage, so faulty storage gets only one replacement backup per check.
     let mut kind = due_backup(&info, timeline, jiff::Timestamp::now().as_second(), &archiver.section);
     archiver.state.send_modify(|state| {
         kind = kind.max(state.required_backup.take());
@@ -138,6 +140,17 @@ async fn take_backup(archiver: &Archiver, stanza: &Stanza, kind: BackupKind) -> 
 /// Returns the newest backup that ended before `point`. It expires together with the point's WAL.
 pub(super) fn preceding_backup<'a>(backups: &'a [BaseBackup], point: &RestorePointId) -> Option<&'a BaseBackup> {
     backups.iter().rfind(|backup| backup.finished_unix_s.saturating_mul(1000) <= point.unix_ms())
+}
+
+/// Stores the last verification's result, unless the repository has it.
+async fn record_damage(archiver: &Archiver, info: &StanzaInfo) -> Result<(), ArchiveError> {
+    let Some(damage) = archiver.state.borrow().unrecorded_damage.clone() else { return Ok(()) };
+    if archiver.pgbackrest.record_damage(info, &damage).await? {
+        archiver.read_repository(&info.listing.stanza).await?;
+    }
+
+    archiver.state.send_if_modified(|state| state.unrecorded_damage.take_if(|latest| *latest == damage).is_some());
+    Ok(())
 }
 
 /// Annotates a backup with each unrecorded restore point. A point that no backup precedes any more

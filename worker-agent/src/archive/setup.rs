@@ -101,7 +101,11 @@ fn describe(mut stanzas: Vec<StanzaListing>) -> String {
             let kind = if backup.full { "full" } else { "incremental" };
             let ended = time(backup.finished_unix_s * 1000);
             let mebibytes = backup.bytes as f64 / f64::from(1 << 20);
-            let damage = if backup.has_corrupt_pages { ", has corrupt pages" } else { "" };
+            let damage = match (backup.has_damaged_files, backup.has_corrupt_pages) {
+                (true, _) => ", has damaged files",
+                (false, true) => ", has corrupt pages",
+                (false, false) => "",
+            };
             text.push_str(&format!("    {kind} backup {}, ended {ended}, {mebibytes:.1} MiB{damage}\n", backup.label));
         }
 

@@ -1,6 +1,7 @@
 //! The state that the archiver's tasks share, and the status that is derived from it.
 
 use super::sql::Heartbeat;
+use crate::server::pgbackrest::DamageRecord;
 use atoll_proto::api::archive::{ArchiveStatus, ArchiveVerification, RestorePointId};
 use atoll_proto::internal::archive::Stanza;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +40,8 @@ pub(super) struct ArchiveState {
     /// True from the activation or the end of a base backup until all files have been read.
     pub(super) is_verification_due: bool,
     pub(super) verification: Option<ArchiveVerification>,
+    /// The last verification's result, until the repository has it.
+    pub(super) unrecorded_damage: Option<DamageRecord>,
     /// The latest restore points that are known to be in this server's WAL.
     pub(super) created_points: BTreeSet<RestorePointId>,
     /// The archived restore points that the repository does not list yet.

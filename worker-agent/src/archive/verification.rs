@@ -55,7 +55,10 @@ async fn verify_with_retries(archiver: &Archiver, stanza: &Stanza) {
             state.verification = Some(verification);
             state.is_verification_due = result.is_err();
         });
-        if result.is_ok() {
+        if let Ok(damaged) = result {
+            let damage = damaged.as_ref().map(DamagedFiles::to_record).unwrap_or_default();
+            archiver.state.send_modify(|state| state.unrecorded_damage = Some(damage));
+            archiver.repository_work_requested.notify_one();
             return;
         }
 

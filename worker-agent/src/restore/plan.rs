@@ -51,7 +51,8 @@ pub(super) struct Backup {
     pub(super) stop_lsn: Lsn,
     /// The time at which the backup ended, rounded down to a second.
     pub(super) stopped_at: Timestamp,
-    pub(super) has_corrupt_pages: bool,
+    /// True if the backup has corrupt pages, or has failed the last verification.
+    pub(super) is_damaged: bool,
 }
 
 impl Backup {
@@ -136,13 +137,14 @@ pub(super) fn plan(job: &RecoveryJob, contents: &StanzaContents) -> Result<Recov
         Segment { timeline: ancestor.map_or(timeline, |(ancestor, _)| *ancestor), number }
     };
 
-    // An older, clean backup and the WAL since then yield the pages that this backup has corrupt.
+    // An older, clean backup and the WAL since then yield the data that this backup has damaged. Without one,
+    // the damaged backup is tried: its files may have been repaired, and pgBackRest checks them.
     let leads_to_backup = |older: &&Backup| {
         let mut between = (older.first_segment.number..=backup.first_segment.number).map(segment_at);
         older.stopped_at <= backup.stopped_at && between.all(|segment| contents.segments.contains(&segment))
     };
-    let clean = ancestors.iter().copied().filter(|older| !older.has_corrupt_pages).rfind(leads_to_backup);
-    let backup = clean.filter(|_| backup.has_corrupt_pages).unwrap_or(backup);
+    let clean = ancestors.iter().copied().filter(|older| !older.is_damaged).rfind(leads_to_backup);
+    let backup = clean.filter(|_| backup.is_damaged).unwrap_or(backup);
 
     let first = backup.first_segment.number;
     let segments: Vec<Segment> =

@@ -23,7 +23,7 @@ fn backup(timeline: u32, number: u64, stop_unix_s: i64) -> Backup {
         first_segment: segment(timeline, number),
         stop_lsn: Lsn(number * SEGMENT_BYTES + 500),
         stopped_at: Timestamp::from_second(stop_unix_s).unwrap(),
-        has_corrupt_pages: false,
+        is_damaged: false,
     }
 }
 
@@ -122,7 +122,7 @@ fn restore_point_may_follow_the_first_backup_within_its_second() {
 #[test]
 fn corrupt_backup_is_used_only_if_no_clean_one_leads_to_it() {
     let mut contents = failed_over();
-    contents.backups.push(Backup { has_corrupt_pages: true, ..backup(2, 6, 200) });
+    contents.backups.push(Backup { is_damaged: true, ..backup(2, 6, 200) });
     assert_eq!(latest(&contents).backup.label, "1:2");
 
     contents.segments.remove(&segment(1, 4));

@@ -159,7 +159,7 @@ mod tests {
             first_segment,
             stop_lsn: Lsn(1),
             stopped_at: Timestamp::UNIX_EPOCH,
-            has_corrupt_pages: false,
+            is_damaged: false,
         };
         let next_segment = Segment::parse(NEXT).unwrap();
         RecoveryPlan { backup, timeline: Some(2), segments: vec![first_segment], next_segment, has_gap }

@@ -33,8 +33,6 @@ struct BackupJson {
     archive: RangeJson<String>,
     lsn: RangeJson<String>,
     timestamp: RangeJson<i64>,
-    /// True if a page had an invalid checksum.
-    error: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -56,8 +54,11 @@ pub(super) async fn read(pgbackrest: &PgBackRest, stanza: &Stanza) -> Result<Sta
         return Err(RestoreError::NoBackup { stanza: stanza.to_string() });
     };
 
-    let lost_backups = pgbackrest.inspect(stanza, None).await?.listing.status.lost_backups;
-    contents.backups.retain(|backup| !lost_backups.contains(&backup.label));
+    let status = pgbackrest.inspect(stanza, None).await?.listing.status;
+    contents.backups.retain(|backup| !status.lost_backups.contains(&backup.label));
+    for backup in &mut contents.backups {
+        backup.is_damaged = status.backups.iter().any(|listed| listed.label == backup.label && !listed.is_intact());
+    }
 
     let directory = format!("archive/{stanza}/{archive_id}");
     let listing = pgbackrest.run(Some(stanza), &["repo-ls", "--recurse", &directory]).await?;
@@ -93,7 +94,7 @@ fn to_backup(backup: &BackupJson) -> Option<Backup> {
         first_segment: Segment::parse(&backup.archive.start)?,
         stop_lsn: backup.lsn.stop.parse().ok()?,
         stopped_at: Timestamp::from_second(backup.timestamp.stop).ok()?,
-        has_corrupt_pages: backup.error == Some(true),
+        is_damaged: false,
     })
 }
 

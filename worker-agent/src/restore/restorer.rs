@@ -97,8 +97,8 @@ impl Restorer<'_> {
 
         let label = &plan.backup.label;
         tracing::info!(stanza = %job.stanza, backup = label, recovery_target = ?job.target, "recovering the stanza");
-        if plan.backup.has_corrupt_pages {
-            tracing::warn!(backup = label, "the base backup has corrupt pages, and no clean one leads to the target");
+        if plan.backup.is_damaged {
+            tracing::warn!(backup = label, "the base backup is damaged, and no clean one leads to the target");
         }
 
         self.set_progress(job, format!("restoring base backup {label}"));

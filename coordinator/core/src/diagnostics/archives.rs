@@ -148,7 +148,7 @@ fn wal_gap_finding(ArchiveHealth { group, status, .. }: &ArchiveHealth) -> Optio
         code: FindingCode::BaseBackupDamaged,
         subject: format!("group {group}"),
         detail: format!(
-            "the repository lacks WAL of group {group} that follows base backup {label}, so the times from that gap \
+            "the repository lacks valid WAL of group {group} that follows base backup {label}, so the times from that gap \
              to the next base backup cannot be restored"
         ),
         action: "find what deleted the WAL or interrupted the archiving. The agent takes a new backup, and `atoll \

@@ -4,7 +4,7 @@
 
 use atoll_proto::api::archive::ArchiveStatus;
 use cluster_tests::api::findings;
-use cluster_tests::cluster::recovery::{find_segment, wait_until_archived, write_entries};
+use cluster_tests::cluster::recovery::{find_segment, read_entries, wait_until_archived, write_entries};
 use cluster_tests::cluster::sql;
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
@@ -48,6 +48,37 @@ async fn corrupt_backup_file_is_an_error_until_a_full_backup_follows() {
 
 #[tokio::test]
 #[ignore = "needs pgBackRest"]
+async fn restore_starts_from_the_backup_before_a_damaged_one() {
+    let mut cluster = Cluster::start(options("verify_restore")).await;
+    let client = cluster.client();
+    wait_until_verified(&cluster).await;
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    write_entries(&client, "c", 0..30, "first").await;
+    let entries = read_entries(&client, "c").await;
+
+    CommandLine::new(client.base_url()).run(&["backup", "base", "--full"]).await.expect(0);
+    let status = wait_until_archived(&client).await.groups.remove(0).status.unwrap();
+    let stanza_dir = cluster.archive_dir().join("backup").join(status.stanza.unwrap());
+    cluster.kill_all().await;
+    corrupt(&stanza_dir.join(&status.backups[1].label).join("bundle/1"));
+    cluster.start_all().await;
+
+    // A request for the archive's status would start a replacement backup.
+    let record = format!(r#""atoll-damaged":"{}""#, status.backups[1].label);
+    poll::until("the record of the damage", TIMEOUT, async || {
+        let records = fs::read_to_string(stanza_dir.join("backup.info")).unwrap();
+        if records.contains(&record) { Ok(()) } else { Err(records) }
+    })
+    .await;
+
+    cluster.destroy(&[FAILED_LOG]).await;
+    cluster.restore("latest").await;
+    assert_eq!(read_entries(&client, "c").await, entries);
+    cluster.finish(&[]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs pgBackRest"]
 async fn corrupt_or_missing_wal_is_reported_until_it_is_replaced() {
     let cluster = Cluster::start(options("verify_wal")).await;
     let client = cluster.client();
@@ -70,7 +101,7 @@ async fn corrupt_or_missing_wal_is_reported_until_it_is_replaced() {
     let hidden = cluster.scratch_dir().join("segment");
     fs::rename(&file, &hidden).unwrap();
     atoll.run(&["backup", "base"]).await.expect(0);
-    findings::wait_for(&client, "base-backup-damaged", &["lacks WAL of group g1"]).await;
+    findings::wait_for(&client, "base-backup-damaged", &["lacks valid WAL of group g1"]).await;
 
     fs::write(&hidden, original).unwrap();
     fs::rename(&hidden, &file).unwrap();

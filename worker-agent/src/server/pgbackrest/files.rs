@@ -62,13 +62,15 @@ impl StanzaFiles {
         let status = &mut info.listing.status;
 
         for extent in &info.extents {
-            info.is_newest_backup_lost = !self.is_complete(extent, &info.extents);
-            if info.is_newest_backup_lost {
+            let is_complete = self.is_complete(extent, &info.extents);
+            info.is_newest_backup_lost = !is_complete || info.damage.affects(extent);
+
+            if !is_complete {
                 status.backups.retain(|backup| backup.label != extent.label);
                 status.restore_points.retain(|point| !extent.restore_points.contains(point));
                 status.lost_backups.push(extent.label.clone());
             } else if let Some(backup) = status.backups.iter_mut().find(|backup| backup.label == extent.label) {
-                backup.precedes_gap = !self.has_segments(segment_number(&extent.last_segment), newest_segment);
+                backup.precedes_gap |= !self.has_segments(segment_number(&extent.last_segment), newest_segment);
             }
         }
     }

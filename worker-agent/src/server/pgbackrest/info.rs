@@ -1,5 +1,6 @@
 //! Parses the output of `pgbackrest info --output=json`.
 
+use super::damage::{DAMAGE_ANNOTATION, DamageRecord};
 use super::error::{PgBackRestError, error_message};
 use atoll_proto::api::archive::{ArchiveStatus, BaseBackup, RestorePointId};
 use atoll_proto::internal::archive::{Stanza, StanzaListing};
@@ -34,9 +35,10 @@ pub struct StanzaInfo {
     pub newest_backup_segment: Option<String>,
     /// The name of the last archived WAL segment on the highest timeline. `None` if there is none.
     pub newest_segment: Option<String>,
-    /// True if the newest backup in pgBackRest's records lacks files. An incremental backup would build
-    /// on it.
+    /// True if the newest backup in pgBackRest's records lacks files or has damaged ones. An incremental
+    /// backup would build on it.
     pub is_newest_backup_lost: bool,
+    pub(super) damage: DamageRecord,
     /// The files that each backup in pgBackRest's records needs.
     pub(super) extents: Vec<BackupExtent>,
 }
@@ -49,11 +51,12 @@ impl StanzaInfo {
             newest_backup_segment: None,
             newest_segment: None,
             is_newest_backup_lost: false,
+            damage: DamageRecord::default(),
             extents: Vec::new(),
         }
     }
 
-    /// Returns true if files are missing that only a new backup can make unnecessary.
+    /// Returns true if files are missing or damaged that only a new backup can make unnecessary.
     pub fn needs_replacement_backup(&self) -> bool {
         self.is_newest_backup_lost || self.listing.status.backups.last().is_some_and(|backup| backup.precedes_gap)
     }
@@ -158,13 +161,17 @@ fn describe_failure(message: &str) -> String {
 fn stanza_info(stanza: Stanza, entry: StanzaJson) -> StanzaInfo {
     let extents: Vec<BackupExtent> = entry.backup.iter().map(backup_extent).collect();
     let points: BTreeSet<RestorePointId> = extents.iter().flat_map(|extent| extent.restore_points.clone()).collect();
-    let backups = entry.backup.iter().map(|backup| BaseBackup {
+    let record = entry.backup.iter().rev().find_map(|backup| backup.annotation.as_ref()?.get(DAMAGE_ANNOTATION));
+    let damage = record.map(|value| DamageRecord::from_annotation(value)).unwrap_or_default();
+
+    let backups = entry.backup.iter().zip(&extents).map(|(backup, extent)| BaseBackup {
         label: backup.label.clone(),
         full: backup.kind == "full",
         finished_unix_s: backup.timestamp.stop,
         bytes: backup.info.repository.delta,
         has_corrupt_pages: backup.error == Some(true),
-        precedes_gap: false,
+        has_damaged_files: damage.affects(extent),
+        precedes_gap: damage.follows(extent),
     });
     let status = ArchiveStatus {
         backups: backups.collect(),
@@ -176,7 +183,8 @@ fn stanza_info(stanza: Stanza, entry: StanzaJson) -> StanzaInfo {
         listing: StanzaListing { stanza, status },
         newest_backup_segment: entry.backup.last().and_then(|backup| backup.archive.stop.clone()),
         newest_segment: entry.archive.last().and_then(|archive| archive.max.clone()),
-        is_newest_backup_lost: false,
+        is_newest_backup_lost: extents.last().is_some_and(|extent| damage.affects(extent)),
+        damage,
         extents,
     }
 }

@@ -4,11 +4,13 @@
 //! name for the backups and WAL of one group.
 
 mod conf;
+mod damage;
 mod error;
 mod files;
 mod info;
 mod verify;
 
+pub use damage::DamageRecord;
 pub use error::{PgBackRestError, error_message};
 pub use info::{RESTORE_POINT_ANNOTATION_PREFIX, StanzaInfo};
 pub use verify::DamagedFiles;
@@ -20,6 +22,7 @@ use crate::server::layout::ServerLayout;
 use atoll_common::fs::write_atomically_with;
 use atoll_proto::Lsn;
 use atoll_proto::internal::archive::{Stanza, StanzaListing};
+use damage::DAMAGE_ANNOTATION;
 use files::StanzaFiles;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -176,6 +179,20 @@ impl PgBackRest {
         let output =
             self.run(Some(stanza), &["verify", "--output=text", "--verbose", "--log-level-console=info"]).await?;
         verify::parse(&output, &info)
+    }
+
+    /// Stores a verification's result in the stanza that `info` describes. Returns false if it is unchanged.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the repository is not writable, and during a base backup.
+    pub async fn record_damage(&self, info: &StanzaInfo, damage: &DamageRecord) -> Result<bool, PgBackRestError> {
+        let Some(newest) = info.extents.last().filter(|_| info.damage != *damage) else { return Ok(false) };
+
+        let set = format!("--set={}", newest.label);
+        let annotation = format!("--annotation={DAMAGE_ANNOTATION}={}", damage.to_annotation());
+        self.run_with_timeout(Some(&info.listing.stanza), &["annotate", &set, &annotation]).await?;
+        Ok(true)
     }
 
     async fn list_files(&self, stanza: &Stanza, directory: &str) -> Result<String, PgBackRestError> {

@@ -5,6 +5,7 @@
 //! WAL segment, which `files` finds instead.
 
 use super::StanzaInfo;
+use super::damage::DamageRecord;
 use super::error::{PgBackRestError, error_message};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,6 +25,18 @@ pub struct DamagedFiles {
     problems: BTreeMap<String, &'static str>,
     /// True unless all damaged files precede the newest full backup.
     pub affects_newest_backup: bool,
+}
+
+impl DamagedFiles {
+    /// Returns the backups and segments that the files belong to. A segment's file is named
+    /// `<segment>-<checksum>`.
+    pub fn to_record(&self) -> DamageRecord {
+        let names = self.problems.keys().filter_map(|path| {
+            let segment = || Some(path.rsplit('/').next()?.split_once('-')?.0);
+            backup_label(path).or_else(segment)
+        });
+        DamageRecord::new(names)
+    }
 }
 
 impl fmt::Display for DamagedFiles {
