@@ -6,12 +6,10 @@
 //! `atoll restore` and `atoll sample` reuse `reader` and `upload`.
 
 mod checkpoint;
-mod csv_file;
 mod dry_run;
 mod field;
-mod format;
+mod files;
 mod mapping;
-mod parquet_file;
 mod postgres;
 mod reader;
 mod report;
@@ -19,11 +17,10 @@ mod source;
 mod table;
 mod transfer;
 mod upload;
-mod vector_file;
 
+pub(crate) use files::vector_file::VectorReader;
 pub(crate) use reader::{CHUNK_BYTES, ImportInputError, ImportReader, open_maybe_gzipped};
 pub(crate) use upload::{upload, upload_to};
-pub(crate) use vector_file::VectorReader;
 
 use super::index_status;
 use crate::commands::CollectionSelector;
@@ -33,7 +30,7 @@ use atoll_client::Client;
 use atoll_proto::api::entry::NewEntry;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::{CollectionName, CollectionSettings, IndexKind};
-use format::Format;
+use files::format::Format;
 use indicatif::{ProgressBar, ProgressStyle};
 use mapping::MappingOptions;
 use source::{ImportSource, SourceInfo};

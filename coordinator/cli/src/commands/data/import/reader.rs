@@ -4,7 +4,7 @@
 //! Blank and malformed lines are forwarded too, so the line numbers in the coordinator's errors
 //! match the file.
 
-use super::vector_file::VectorReader;
+use super::files::vector_file::VectorReader;
 use crate::output::error::CommandError;
 use atoll_proto::types::exact_number;
 use atoll_proto::types::json::PlainJson;

@@ -1,12 +1,13 @@
 //! Opens the source of an import, and returns its rows as import lines.
 
-use super::format::{self, Format};
+use super::files::format::{self, Format};
+use super::files::vector_file::VectorReader;
+use super::files::{csv_file, parquet_file};
 use super::mapping::{Mapping, MappingOptions};
 use super::reader::{ImportInputError, ImportReader, explain_early_end, open_maybe_gzipped};
 use super::table::{self, Cells, Record, Records, TabularInput};
 use super::upload::explain_input_error;
-use super::vector_file::VectorReader;
-use super::{ImportArgs, csv_file, parquet_file, postgres};
+use super::{ImportArgs, postgres};
 use crate::commands::postgres::is_postgres_scheme;
 use crate::output::error::CommandError;
 use std::fs::File;

@@ -6,7 +6,7 @@ const PANDAS_TO_PARQUET: &str = "load it with pandas and save it with `to_parque
 
 /// A file format that `atoll import` reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Format {
+pub(crate) enum Format {
     Jsonl,
     Parquet,
     Csv,
@@ -18,7 +18,7 @@ pub(super) enum Format {
 
 /// Returns the format of a file that starts with `head` after gzip decompression. The default is
 /// JSON Lines. The error names an unsupported format and its conversion.
-pub(super) fn detect(path: &Path, head: &[u8]) -> Result<Format, String> {
+pub(crate) fn detect(path: &Path, head: &[u8]) -> Result<Format, String> {
     let name = path.to_string_lossy().to_lowercase();
     let extension = name.trim_end_matches(".gz").rsplit_once('.').map_or("", |(_, extension)| extension);
     let unsupported = |format: &str, conversion: &str| Err(format!("{format} is not supported; {conversion}"));

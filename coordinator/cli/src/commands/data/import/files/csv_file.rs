@@ -1,14 +1,17 @@
 //! Reads CSV and TSV files that have a header row. An empty cell is null, and all others are text.
 
-use super::field::to_cell;
-use super::reader::{ImportInputError, UTF8_BOM, explain_early_end};
-use super::table::{Cells, Defect, Record, Schema, TabularInput};
+use crate::commands::data::import::field::to_cell;
+use crate::commands::data::import::reader::{ImportInputError, UTF8_BOM, explain_early_end};
+use crate::commands::data::import::table::{Cells, Defect, Record, Schema, TabularInput};
 use csv::{ByteRecord, ReaderBuilder};
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};
 
 /// Reads the header.
-pub(super) fn open(mut input: impl BufRead + Send + 'static, delimiter: u8) -> Result<TabularInput, ImportInputError> {
+pub(in super::super) fn open(
+    mut input: impl BufRead + Send + 'static,
+    delimiter: u8,
+) -> Result<TabularInput, ImportInputError> {
     let header_error = |source| ImportInputError::Read { line: 1, source };
     if input.fill_buf().map_err(header_error)?.starts_with(UTF8_BOM) {
         input.consume(UTF8_BOM.len());

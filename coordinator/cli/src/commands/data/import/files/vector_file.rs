@@ -67,7 +67,7 @@ impl VectorReader {
     }
 
     /// Like [`Self::open`], for a known format.
-    pub(super) fn open_as(path: &Path, format: Format) -> io::Result<Self> {
+    pub(crate) fn open_as(path: &Path, format: Format) -> io::Result<Self> {
         let file = File::open(path)?;
         let len_bytes = file.metadata()?.len();
         let mut reader = BufReader::new(file);
@@ -172,7 +172,7 @@ impl VectorReader {
     }
 
     /// Like [`Self::next_row`], but returns base64 of little-endian `f32` values.
-    pub(super) fn next_base64(&mut self) -> io::Result<Option<String>> {
+    pub(crate) fn next_base64(&mut self) -> io::Result<Option<String>> {
         let Some(row) = self.next_row()? else { return Ok(None) };
 
         let bytes: Vec<u8> = row.iter().flat_map(|value| value.to_le_bytes()).collect();

@@ -1,8 +1,8 @@
 //! Reads a Parquet file row by row.
 
-use super::field::to_cell;
-use super::reader::ImportInputError;
-use super::table::{Cells, Record, Schema, TabularInput};
+use crate::commands::data::import::field::to_cell;
+use crate::commands::data::import::reader::ImportInputError;
+use crate::commands::data::import::table::{Cells, Record, Schema, TabularInput};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
@@ -29,7 +29,7 @@ thread_local! {
 }
 
 /// Reads the footer. Fails if the file is truncated or uses an unsupported codec.
-pub(super) fn open(path: &Path) -> io::Result<TabularInput> {
+pub(in super::super) fn open(path: &Path) -> io::Result<TabularInput> {
     let file = File::open(path)?;
     let reader = catch_panic(|| SerializedFileReader::new(file)).map_err(|reason| {
         io::Error::other(format!("the file is truncated or is not Parquet ({reason}); copy it again"))
