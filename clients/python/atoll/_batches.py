@@ -6,7 +6,9 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import Any, NamedTuple
 
-from ._wire import encode_entry, encode_json
+from ._values import naming_entry
+from ._wire import encode_fields, encode_json
+from .inputs import Name
 
 Progress = bool | Callable[[int], object] | None
 
@@ -18,7 +20,7 @@ class EncodedEntry(NamedTuple):
 
 
 def encode_entries(
-    entries: Iterable[Mapping[str, Any]], namespace: str | None, vectors: Iterable[Any] | None
+    entries: Iterable[Mapping[str, Any]], namespace: Name | None, vectors: Iterable[Any] | None
 ) -> Iterator[EncodedEntry]:
     if vectors is not None:
         if (
@@ -29,9 +31,12 @@ def encode_entries(
             raise ValueError(f"got {len(entries)} entries but {len(vectors)} vectors")
         entries = ({**entry, "vector": row} for entry, row in zip(entries, vectors, strict=True))
     for position, entry in enumerate(entries):
-        body = encode_entry({"namespace": namespace, **entry})
-        if body["namespace"] is None or "key" not in body:
+        fields = {"namespace": namespace, **entry}
+        if fields["namespace"] is None or "key" not in fields:
             raise ValueError(f"entry {position} needs a key and a namespace")
+
+        with naming_entry(f"entry {position} with the key {fields['key']!r}"):
+            body = encode_fields(fields)
         yield EncodedEntry(body["namespace"], body["key"], encode_json(body))
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from ._session import Operation, Session
+from ._values import to_json
 from ._wire import decode_collection, path
 from .errors import AtollError, ConflictError
 from .inputs import CollectionSettings
@@ -111,16 +112,13 @@ def _settings_of(info: CollectionInfo) -> dict[str, Any]:
 
 def _encode_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the settings in the API's format."""
-    body = dict(settings)
+    body: dict[str, Any] = to_json(settings, "settings")
     text_index = body.get("text_index")
 
     if isinstance(text_index, str):
         body["text_index"] = {"language": text_index}
-    elif text_index is not None and text_index.get("fields") is not None:
-        fields = text_index["fields"]
-        if isinstance(fields, str):
-            raise TypeError(f"expected a list of fields, got the string {fields!r}")
-        body["text_index"] = {**text_index, "fields": list(fields)}
+    elif text_index is not None and isinstance(fields := text_index.get("fields"), str):
+        raise TypeError(f"expected a list of fields, got the string {fields!r}")
 
     return body
 

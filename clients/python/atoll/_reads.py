@@ -10,8 +10,9 @@ from urllib.parse import quote, urlencode
 from . import _wire as wire
 from ._catalog import unless_missing
 from ._session import Operation, Page, PagedOperation, Session
+from ._values import to_name
 from .errors import error_from_problem
-from .inputs import Include, NewEntry, ReadOptions, Scope, SearchOptions, Vector
+from .inputs import Include, Name, NewEntry, ReadOptions, Scope, SearchOptions, Vector
 from .results import CollectionInfo, Entry, Explanation, SearchResult
 
 if TYPE_CHECKING:
@@ -31,15 +32,19 @@ class ReadOperations:
     def _path(self, *segments: str) -> str:
         return wire.path("collections", self._name, *segments)
 
+    def _entry_path(self, namespace: Name, key: Name) -> str:
+        segments = (to_name(namespace, "namespace"), "entries", to_name(key, "key"))
+        return self._path("namespaces", *segments)
+
     def info(self) -> Operation[CollectionInfo]:
         """Returns the collection's settings and size."""
         return wire.decode_collection((yield from self._session.request("GET", self._path())))
 
     def get(
-        self, namespace: str, key: str, **options: Unpack[ReadOptions]
+        self, namespace: Name, key: Name, **options: Unpack[ReadOptions]
     ) -> Operation[Entry | None]:
         """Returns an entry with all its fields, or `None` if it does not exist."""
-        target = self._path("namespaces", namespace, "entries", key)
+        target = self._entry_path(namespace, key)
         if query := wire.encode_options(options):
             if unknown := query.keys() - ReadOptions.__annotations__.keys():
                 raise TypeError(f"get() got an unexpected keyword argument {min(unknown)!r}")
@@ -50,8 +55,8 @@ class ReadOperations:
 
     def get_many(
         self,
-        namespace: str,
-        keys: Iterable[str],
+        namespace: Name,
+        keys: Iterable[Name],
         *,
         include: Include | None = None,
         **options: Unpack[ReadOptions],
@@ -186,8 +191,8 @@ def chunks(items: Iterable[T], size: int) -> Iterator[list[T]]:
         yield chunk
 
 
-def id_chunks(namespace: str, keys: Iterable[str]) -> Iterator[list[dict[str, str]]]:
-    if isinstance(keys, str):
-        raise TypeError(f"expected a list of keys, got the string {keys!r}")
-    ids = ({"namespace": namespace, "key": key} for key in dict.fromkeys(keys))
+def id_chunks(namespace: Name, keys: Iterable[Name]) -> Iterator[list[dict[str, str]]]:
+    owner = to_name(namespace, "namespace")
+    unique = dict.fromkeys(wire.encode_names(keys, "keys"))
+    ids = ({"namespace": owner, "key": key} for key in unique)
     return chunks(ids, MAX_IDS_PER_REQUEST)

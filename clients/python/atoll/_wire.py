@@ -4,11 +4,13 @@ import base64
 import dataclasses
 import json
 import struct
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any, TypeVar
 from urllib.parse import quote
 
+from ._values import to_json, to_name
+from .errors import EncodingError
 from .filters import Filter
 from .inputs import UNSET
 from .results import CollectionInfo, Entry, Hit, SearchResult
@@ -26,51 +28,63 @@ def path(*segments: str) -> str:
 
 
 def encode_json(body: object) -> bytes:
-    return json.dumps(
-        body, default=_to_json, allow_nan=False, ensure_ascii=False, separators=(",", ":")
-    ).encode()
-
-
-def _to_json(value: object) -> object:
-    if isinstance(value, Filter):
-        return value.to_dict()
-    if isinstance(value, datetime):
-        if value.utcoffset() is None:
-            raise ValueError(f"the time {value} needs a time zone")
-        return value.isoformat()
-    if isinstance(value, Mapping):
-        return dict(value)
-    if hasattr(value, "tolist"):
-        return value.tolist()
-    raise TypeError(f"cannot send a value of type {type(value).__name__} as JSON")
+    """Serializes a request. The caller's values in it must have been converted by `to_json`."""
+    return json.dumps(body, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def encode_vector(vector: Any) -> dict[str, str]:
     """Returns a vector as little-endian 32-bit floats in Base64."""
-    if hasattr(vector, "__array__"):
-        array = vector.__array__()
-        if array.ndim != 1:
-            raise ValueError(f"a vector must have 1 axis, but its shape is {array.shape}")
-        data = array.astype("<f4").tobytes()
-    else:
-        try:
+    try:
+        if hasattr(vector, "__array__"):
+            array = vector.__array__()
+            if array.ndim != 1:
+                raise ValueError(f"it must have 1 axis, but its shape is {array.shape}")
+            data = array.astype("<f4").tobytes()
+        else:
             data = struct.pack(f"<{len(vector)}f", *vector)
-        except (struct.error, OverflowError) as error:
-            raise ValueError(f"a vector must be a list of 32-bit floats: {error}") from None
+    except (struct.error, OverflowError, TypeError, ValueError) as error:
+        raise EncodingError(f"vector is not a list of 32-bit floats: {error}") from None
+
     return {"b64": base64.b64encode(data).decode()}
 
 
-def encode_entry(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the fields of a write. `UNSET` is omitted, and `None` is null."""
-    body = {name: value for name, value in fields.items() if value is not UNSET}
-    if body.get("vector") is not None:
-        body["vector"] = encode_vector(body["vector"])
-    return body
+def encode_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the fields of a request or an entry. `UNSET` is omitted, and `None` is null."""
+    return {name: _encode_field(name, v) for name, v in fields.items() if v is not UNSET}
+
+
+def _encode_field(name: str, value: Any) -> Any:
+    if name in ("namespace", "key"):
+        return to_name(value, name)
+    if value is None:
+        return None
+
+    if name in ("namespaces", "exclude"):
+        return encode_names(value, name)
+    if name == "like":
+        names = encode_names(value, name)
+        if len(names) != 2:
+            raise EncodingError(f"like is {value!r}: pass a namespace and a key")
+        return {"namespace": names[0], "key": names[1]}
+
+    if name == "vector":
+        return encode_vector(value)
+    if isinstance(value, Filter):
+        return value.to_dict()
+
+    # In a filter, null in place of NaN would select other entries than the caller meant.
+    return to_json(value, name, allow_missing=name != "filter")
+
+
+def encode_names(values: Iterable[object], where: str) -> list[str]:
+    if isinstance(values, str) or not isinstance(values, Iterable):
+        raise EncodingError(f"expected a list of {where}, got {values!r}")
+    return [to_name(value, f"{where}[{index}]") for index, value in enumerate(values)]
 
 
 def encode_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the fields of a read. `None` is omitted."""
-    body = encode_entry({name: value for name, value in options.items() if value is not None})
+    body = encode_fields({name: value for name, value in options.items() if value is not None})
     if body.pop("all_namespaces", False):
         body["all"] = True
     return body
@@ -88,8 +102,6 @@ def encode_search(query: object, options: Mapping[str, Any]) -> dict[str, Any]:
         if "namespaces" in body:
             raise ValueError("pass `namespace` or `namespaces`, not both")
         body["namespaces"] = [body.pop("namespace")]
-    if "like" in body:
-        body["like"] = dict(zip(("namespace", "key"), body["like"], strict=True))
     return body
 
 

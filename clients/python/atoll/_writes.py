@@ -1,6 +1,7 @@
 """Writes to one collection, shared by both clients. Each request has an idempotency key."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, Literal
 from urllib.parse import urlencode
 
@@ -9,16 +10,17 @@ from ._batches import Progress, encode_entries, progress_reporter, split
 from ._catalog import unless_missing
 from ._reads import ReadOperations, id_chunks
 from ._session import DELETE_INCOMPLETE, Operation, key_or_new
-from .errors import AtollError, BatchError
-from .inputs import UNSET, FilterLike, NewEntry, Unset, Vector
+from ._values import naming_entry, to_name
+from .errors import AtollError, BatchError, EncodingError
+from .inputs import UNSET, FilterLike, Name, NewEntry, Unset, Vector
 from .results import BatchResult, WriteResult
 
 
 class CollectionOperations(ReadOperations):
     def put(
         self,
-        namespace: str,
-        key: str,
+        namespace: Name,
+        key: Name,
         value: str | None = None,
         *,
         vector: Vector | Unset | None = UNSET,
@@ -35,7 +37,9 @@ class CollectionOperations(ReadOperations):
         `vector=None` stores the entry without one. `if_match` is an ETag, or `"*"` for any.
         """
         fields = {"value": value, "metadata": metadata, "tags": tags, "ttl_seconds": ttl_seconds}
-        request = wire.encode_options(fields) | wire.encode_entry({"vector": vector})
+        with naming_entry(f"the entry {key!r}"):
+            request = wire.encode_options(fields) | wire.encode_fields({"vector": vector})
+
         headers = _if_match(if_match) | ({"If-None-Match": "*"} if if_absent else {})
         body = yield from self._write_entry(
             "PUT", namespace, key, request, headers, idempotency_key
@@ -44,8 +48,8 @@ class CollectionOperations(ReadOperations):
 
     def patch(
         self,
-        namespace: str,
-        key: str,
+        namespace: Name,
+        key: Name,
         *,
         value: str | Unset | None = UNSET,
         vector: Vector | Unset | None = UNSET,
@@ -57,7 +61,9 @@ class CollectionOperations(ReadOperations):
     ) -> Operation[WriteResult]:
         """Changes the given fields of an entry. `None` removes a field. `metadata` is merged."""
         fields = {"value": value, "metadata": metadata, "tags": tags, "ttl_seconds": ttl_seconds}
-        request = wire.encode_entry({**fields, "vector": vector})
+        with naming_entry(f"the entry {key!r}"):
+            request = wire.encode_fields({**fields, "vector": vector})
+
         headers = _if_match(if_match)
         body = yield from self._write_entry(
             "PATCH", namespace, key, request, headers, idempotency_key
@@ -66,8 +72,8 @@ class CollectionOperations(ReadOperations):
 
     def delete(
         self,
-        namespace: str,
-        key: str,
+        namespace: Name,
+        key: Name,
         *,
         if_match: str | None = None,
         idempotency_key: str | None = None,
@@ -81,13 +87,13 @@ class CollectionOperations(ReadOperations):
     def _write_entry(
         self,
         method: str,
-        namespace: str,
-        key: str,
+        namespace: Name,
+        key: Name,
         body: object,
         headers: Mapping[str, str],
         idempotency_key: str | None,
     ) -> Operation[Any]:
-        target = self._path("namespaces", namespace, "entries", key)
+        target = self._entry_path(namespace, key)
         write_key = key_or_new(idempotency_key)
         return self._session.request(method, target, body, headers=headers, write_key=write_key)
 
@@ -95,7 +101,7 @@ class CollectionOperations(ReadOperations):
         self,
         entries: Iterable[NewEntry | Mapping[str, Any]],
         *,
-        namespace: str | None = None,
+        namespace: Name | None = None,
         vectors: Iterable[Vector | None] | None = None,
         mode: Literal["upsert", "insert_only", "update_only"] = "upsert",
         batch_size: int = 256,
@@ -113,7 +119,7 @@ class CollectionOperations(ReadOperations):
         results: list[WriteResult] = []
         stop_error = None
         batches = split(encode_entries(entries, namespace, vectors), batch_size, batch_bytes)
-        with progress_reporter(progress, entries) as report:
+        with progress_reporter(progress, entries) as report, _counting_written(results):
             for part, batch in enumerate(batches):
                 items = b",".join(entry.json for entry in batch)
                 request = b'{"mode":%b,"entries":[%b]}' % (wire.encode_json(mode), items)
@@ -150,7 +156,7 @@ class CollectionOperations(ReadOperations):
 
     def append(
         self,
-        namespace: str,
+        namespace: Name,
         entries: Iterable[NewEntry | Mapping[str, Any]],
         *,
         idempotency_key: str | None = None,
@@ -159,7 +165,12 @@ class CollectionOperations(ReadOperations):
 
         The entries have no `key` or `namespace`. Raises `BatchError` if only some fail.
         """
-        request = {"namespace": namespace, "entries": [wire.encode_entry(e) for e in entries]}
+        encoded = []
+        for position, entry in enumerate(entries):
+            with naming_entry(f"entry {position}"):
+                encoded.append(wire.encode_fields(entry))
+
+        request = {"namespace": to_name(namespace, "namespace"), "entries": encoded}
         body = yield from self._session.request(
             "POST", self._path("entries", "append"), request, write_key=key_or_new(idempotency_key)
         )
@@ -175,7 +186,7 @@ class CollectionOperations(ReadOperations):
 
     def update_where(
         self,
-        namespace: str,
+        namespace: Name,
         filter: FilterLike,
         *,
         metadata: Mapping[str, Any] | None = None,
@@ -184,14 +195,14 @@ class CollectionOperations(ReadOperations):
     ) -> Operation[int]:
         """Merges `metadata` and replaces `tags` in matching entries. Returns how many changed."""
         patch = wire.encode_options({"metadata": metadata, "tags": tags})
-        request = {"namespace": namespace, "filter": filter, "patch": patch}
+        request = wire.encode_fields({"namespace": namespace, "filter": filter, "patch": patch})
         body = yield from self._session.request(
             "POST", self._path("entries", "update"), request, write_key=key_or_new(idempotency_key)
         )
         return int(body["updated"])
 
     def delete_many(
-        self, namespace: str, keys: Iterable[str], *, idempotency_key: str | None = None
+        self, namespace: Name, keys: Iterable[Name], *, idempotency_key: str | None = None
     ) -> Operation[int]:
         """Deletes entries by key, and returns how many existed."""
         write_key, deleted = key_or_new(idempotency_key), 0
@@ -205,7 +216,7 @@ class CollectionOperations(ReadOperations):
 
     def delete_where(
         self,
-        namespace: str,
+        namespace: Name,
         filter: FilterLike,
         *,
         progress: Progress = None,
@@ -213,18 +224,18 @@ class CollectionOperations(ReadOperations):
     ) -> Operation[int]:
         """Deletes all matching entries, and returns their number. See `delete_namespace`."""
         target = self._path("entries", "delete")
-        request = {"namespace": namespace, "filter": filter}
+        request = wire.encode_fields({"namespace": namespace, "filter": filter})
         return (yield from self._delete_all("POST", target, request, progress, idempotency_key))
 
     def delete_namespace(
-        self, namespace: str, *, progress: Progress = None, idempotency_key: str | None = None
+        self, namespace: Name, *, progress: Progress = None, idempotency_key: str | None = None
     ) -> Operation[int]:
         """Deletes all entries of a namespace, and returns their number.
 
         A large delete takes several requests, and `progress` is as in `upsert`. After an error,
         some entries may have been deleted, and another call deletes the rest.
         """
-        target = self._path("namespaces", namespace)
+        target = self._path("namespaces", to_name(namespace, "namespace"))
         return (yield from self._delete_all("DELETE", target, None, progress, idempotency_key))
 
     def _delete_all(
@@ -249,6 +260,16 @@ class CollectionOperations(ReadOperations):
                 deleted += int(body["deleted"])
                 report(int(body["deleted"]))
         return deleted
+
+
+@contextmanager
+def _counting_written(results: list[WriteResult]) -> Iterator[None]:
+    """Adds the number of entries that earlier requests wrote to an `EncodingError`."""
+    try:
+        yield
+    except EncodingError as error:
+        written = sum(item.error is None for item in results)
+        raise EncodingError(f"{error}. Entries written before this error: {written}") from None
 
 
 def _if_match(etag: str | None) -> dict[str, str]:

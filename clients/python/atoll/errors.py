@@ -20,6 +20,13 @@ class AtollError(Exception):
         self.request_id: str | None = self.problem.get("request_id")
 
 
+class EncodingError(TypeError, ValueError):
+    """A value cannot be sent. The message names its entry and its member.
+
+    No request failed, so this is not an `AtollError`. It has the bases that `json.dumps` raises.
+    """
+
+
 class InvalidRequestError(AtollError):
     """Change the request. `problem["errors"]` lists the invalid fields."""
 

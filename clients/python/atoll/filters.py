@@ -5,13 +5,18 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable
-from datetime import datetime
+from datetime import date
+from decimal import Decimal
+from pathlib import PurePath
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from uuid import UUID
+
+from ._values import to_json, to_name
 
 T = TypeVar("T")
 
-Scalar = str | int | float | bool | datetime | None
-Bound = str | int | float | datetime
+Bound = str | int | float | Decimal | date | UUID | PurePath
+Scalar = Bound | bool | None
 
 MAX_DEPTH = 5
 _OPPOSITE_OPERATORS = {"eq": "ne", "ne": "eq", "in": "not_in", "not_in": "in"}
@@ -166,18 +171,23 @@ class Field:
         return f"Field({self.path!r})"
 
     def _where(self, operator: str, operand: object) -> Filter:
+        operand = to_json(operand, f"the operand of {self.path}", allow_missing=False)
         return Filter("condition", condition={"field": self.path, operator: operand})
+
+    def _scalar(self, value: Scalar) -> Scalar:
+        """An integer key is stored as text, so it is compared as text."""
+        return to_name(value, "a key") if self.path == "key" else value
 
     def _where_list(self, operator: str, values: Iterable[Scalar]) -> Filter:
         if isinstance(values, str):
             raise TypeError(f"expected a list of values, got the string {values!r}")
-        return self._where(operator, list(values))
+        return self._where(operator, [self._scalar(value) for value in values])
 
     def __eq__(self, value: Scalar) -> Filter:  # type: ignore[override]
-        return self._where("eq", value)
+        return self._where("eq", self._scalar(value))
 
     def __ne__(self, value: Scalar) -> Filter:  # type: ignore[override]
-        return self._where("ne", value)
+        return self._where("ne", self._scalar(value))
 
     def __lt__(self, bound: Bound) -> Filter:
         return self._where("range", {"lt": bound})

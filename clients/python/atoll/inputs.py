@@ -2,7 +2,9 @@
 
 import enum
 from collections.abc import Mapping, Sequence
+from pathlib import PurePath
 from typing import Any, Final, Literal, Protocol, TypedDict
+from uuid import UUID
 
 from .filters import Filter
 
@@ -22,6 +24,8 @@ class Array(Protocol):
     def __array__(self) -> Any: ...
 
 
+# A namespace or a key. It is stored and returned as a string.
+Name = str | int | UUID | PurePath
 Vector = Sequence[float] | Array
 FilterLike = Filter | Mapping[str, Any]
 Include = Sequence[Literal["value", "metadata", "tags", "vector"]]
@@ -53,8 +57,8 @@ class CollectionSettings(TypedDict, total=False):
 class NewEntry(TypedDict, total=False):
     """An entry to write. `key` is required. An omitted `vector` differs from `None`."""
 
-    namespace: str
-    key: str
+    namespace: Name
+    key: Name
     value: str | None
     vector: Vector | None
     metadata: Mapping[str, Any] | None
@@ -72,8 +76,8 @@ class ReadOptions(TypedDict, total=False):
 class Scope(ReadOptions, total=False):
     """The entries to read: one of the first 4 fields, and optionally a filter."""
 
-    namespace: str | None
-    namespaces: Sequence[str] | None
+    namespace: Name | None
+    namespaces: Sequence[Name] | None
     prefix: str | None
     all_namespaces: bool
     filter: FilterLike | None
@@ -84,11 +88,11 @@ class SearchOptions(Scope, total=False):
 
     text: str | None
     vector: Vector | None
-    like: tuple[str, str] | None
+    like: tuple[Name, Name] | None
     mode: Literal["vector", "keyword", "hybrid"] | None
     match: Literal["any", "all"] | None
     fusion: Mapping[str, Any] | None
-    exclude: Sequence[str] | None
+    exclude: Sequence[Name] | None
     k: int | None
     offset: int | None
     min_score: float | None

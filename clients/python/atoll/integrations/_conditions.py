@@ -5,10 +5,10 @@ they do not treat `True` and `False` as 1 and 0.
 """
 
 from collections.abc import Callable, Iterable
-from datetime import datetime
 from typing import Any
 
 from .._reads import chunks
+from .._values import to_json
 from ..filters import Field, Filter
 
 MAX_VALUES_PER_LIST = 1000
@@ -48,13 +48,12 @@ def with_equal_values(values: list[Any]) -> list[Any]:
 
 
 def scalars(field: Field, values: object) -> list[Any]:
-    """Returns `values` as a list. Raises `ValueError` unless it is a collection of scalars."""
+    """Returns `values` with JSON's types. Raises `ValueError` unless it is a list of scalars."""
     if isinstance(values, str | bytes | dict) or not isinstance(values, Iterable):
         raise ValueError(f"expected a list of values for {field.path}, got {values!r}")
 
-    # NumPy's scalars become Python's.
-    values = [value.tolist() if hasattr(value, "tolist") else value for value in values]
-    for value in values:
-        if not isinstance(value, str | int | float | datetime | None):
+    converted = [to_json(v, f"the operand of {field.path}", allow_missing=False) for v in values]
+    for value in converted:
+        if isinstance(value, list | dict):
             raise ValueError(f"cannot compare {field.path} with {value!r}: use a scalar")
-    return values
+    return converted

@@ -7,7 +7,6 @@ values under a name, and `$ne`, `$nin` and `$not` hold otherwise.
 
 import operator
 from collections.abc import Callable, Iterator, Mapping
-from datetime import datetime
 from typing import Any
 
 from .. import Field, Filter
@@ -104,5 +103,5 @@ def _check_bounds(symbol: str, bounds: list[Any]) -> None:
     if symbol == "$between" and len(bounds) != 2:
         raise ValueError(f"$between needs 2 bounds, got {bounds!r}")
     for bound in bounds:
-        if isinstance(bound, bool) or not isinstance(bound, str | int | float | datetime):
+        if isinstance(bound, bool) or not isinstance(bound, str | int | float):
             raise ValueError(f"{symbol} needs a number, a string or a time, got {bound!r}")

@@ -38,6 +38,7 @@ from langgraph.store.base.embed import ensure_embeddings, get_text_at_path
 
 from .. import AtollError, Collection, Entry, Field, Filter, NewEntry, NotFoundError
 from .._reads import chunks
+from .._values import naming_entry, to_json
 from ._arguments import reject_arguments
 
 MAX_CONDITIONS_PER_FILTER = 64
@@ -83,7 +84,7 @@ class AtollStore(BaseStore):
         self._fields = (index and index.get("fields")) or ["$"]
 
     def batch(self, ops: Iterable[Op]) -> list[Result]:
-        ops = list(ops)
+        ops = [_with_json_values(op) for op in ops]
         texts, queries = self._prepare(ops)
         if self.embeddings is None:
             return self._execute(ops, {}, {})
@@ -92,7 +93,7 @@ class AtollStore(BaseStore):
         return self._execute(ops, dict(zip(texts, vectors, strict=True)), query_vectors)
 
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:
-        ops = list(ops)
+        ops = [_with_json_values(op) for op in ops]
         texts, queries = self._prepare(ops)
         if self.embeddings is None:
             return await asyncio.to_thread(self._execute, ops, {}, {})
@@ -153,14 +154,13 @@ class AtollStore(BaseStore):
             return
         texts = self._texts(op)
         value = json.dumps(dict(op.value), ensure_ascii=False)
-        stored = json.loads(value)
         metadata = {
             # Groups span namespaces, so `group_by` needs an ID that includes the namespace.
             "item": _digest([namespace, op.key]),
             "key": op.key,
             "vectors": len(texts),
-            "value": {name: _filter_copy(member) for name, member in stored.items()},
-            "numbers": _numbers(stored),
+            "value": {name: _filter_copy(member) for name, member in op.value.items()},
+            "numbers": _numbers(op.value),
         }
         for part in range(max(len(texts), 1)):
             yield {
@@ -254,6 +254,15 @@ class AtollStore(BaseStore):
         return sorted(namespaces)[op.offset : op.offset + op.limit]
 
 
+def _with_json_values(op: Op) -> Op:
+    if isinstance(op, PutOp):
+        with naming_entry(f"the item {op.key!r}"):
+            return op._replace(value=to_json(op.value, "value"))
+    if isinstance(op, SearchOp):
+        return op._replace(filter=to_json(op.filter, "filter", allow_missing=False))
+    return op
+
+
 def _key(key: str, part: int) -> str:
     return key.replace("%", "%25").replace("#", "%23") + f"#{part:04}"
 
@@ -296,7 +305,7 @@ def _filter_copy(value: Any) -> Any:
     return _digest(value) if isinstance(value, list | tuple) else value
 
 
-def _numbers(value: dict[str, Any]) -> dict[str, Any]:
+def _numbers(value: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the members that `float` converts, because LangGraph's ranges compare its result."""
     numbers: dict[str, Any] = {}
     for name, member in value.items():

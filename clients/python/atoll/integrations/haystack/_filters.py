@@ -72,10 +72,10 @@ def _id_in(values: list[Any]) -> Filter:
 
 
 def _meta_in(path: list[str], values: list[Any]) -> Filter:
-    texts = [value.isoformat() if isinstance(value, datetime) else value for value in values]
+    values = scalars(Field.metadata(*path), values)
     times = [time for time in map(parse_time, values) if time]
     same_time = match_times(path, times, lambda field, micros: any_value(field.is_in, micros))
-    return one_of(Field.metadata(*path), texts) | same_time
+    return one_of(Field.metadata(*path), values) | same_time
 
 
 def _range(path: list[str], comparison: Comparison, bound: Any) -> Filter:
@@ -87,10 +87,9 @@ def _range(path: list[str], comparison: Comparison, bound: Any) -> Filter:
         return compare_number(field, comparison, bound)
 
     # Haystack orders strings only if they are dates. This raises `ValueError` otherwise.
-    text = bound if isinstance(bound, str) else bound.isoformat()
-    time = datetime.fromisoformat(text)
+    time = datetime.fromisoformat(bound)
     as_time = match_times(path, [time], lambda tree, micros: comparison(tree, micros[0]))
 
     # Another client's entry has only the text. A date starts with a digit.
-    as_text: Filter = comparison(field, text) & field.between("0", ":") & ~has_elements(field)
+    as_text: Filter = comparison(field, bound) & field.between("0", ":") & ~has_elements(field)
     return as_time | (as_text & ~has_time(path))

@@ -25,11 +25,11 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def parse_time(value: object) -> datetime | None:
-    """Returns the time that a value denotes, if any."""
+    """Returns the time that a JSON value denotes, if any."""
     if isinstance(value, str) and _ISO_DATE.match(value):
         with suppress(ValueError):
             return datetime.fromisoformat(value)
-    return value if isinstance(value, datetime) else None
+    return None
 
 
 def time_trees(meta: Mapping[str, Any]) -> dict[str, dict[str, Any]]:

@@ -14,6 +14,7 @@ from haystack.errors import FilterError
 from haystack.utils import Secret
 
 from ... import BatchError, Client, Entry, Filter, Hit, NewEntry, PreconditionError
+from ..._values import naming_entry, to_json
 from ...inputs import Include
 from ._filters import translate
 from ._times import EXTRA_FIELDS, TREES, time_trees
@@ -121,6 +122,8 @@ class AtollDocumentStore:
         The update is atomic, unless a value is `None` or a dictionary.
         """
         matches = _translate_required(filters)
+        meta = to_json(meta, "meta")
+
         # Atoll's updates are merge patches (RFC 7396), which cannot store these values as given.
         if any(value is None or isinstance(value, Mapping) for value in meta.values()):
             return self._rewrite_each(matches, meta)
@@ -239,7 +242,10 @@ class AtollDocumentStore:
         return self._metric == "cosine"
 
     def _entry(self, document: Document) -> NewEntry:
-        extra: dict[str, Any] = time_trees(document.meta)
+        with naming_entry(f"the document {document.id!r}"):
+            meta = to_json(document.meta, "meta")
+
+        extra: dict[str, Any] = time_trees(meta)
         if document.blob is not None:
             extra["blob"] = document.blob.to_dict()
         if document.sparse_embedding is not None:
@@ -248,7 +254,7 @@ class AtollDocumentStore:
         # A zero vector has no cosine distance, so Atoll rejects it.
         if vector is not None and not any(vector) and self._is_cosine():
             extra["zero_dimensions"], vector = len(vector), None
-        meta = {**document.meta, EXTRA_FIELDS: extra} if extra else document.meta
+        meta = {**meta, EXTRA_FIELDS: extra} if extra else meta
         return {"key": document.id, "value": document.content, "vector": vector, "metadata": meta}
 
 
