@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from ._options import check_names
 from ._session import Operation, Session
 from ._values import to_json
 from ._wire import decode_collection, path
@@ -32,6 +33,8 @@ class CatalogOperations:
     def create_collection(
         self, name: str, exist_ok: bool, settings: CollectionSettings
     ) -> Operation[None]:
+        check_names("create_collection", settings, CollectionSettings)
+
         # The API's PUT would reset the omitted settings of an existing collection.
         existing = yield from self._find(name)
         if existing is None:
@@ -42,8 +45,6 @@ class CatalogOperations:
             raise ConflictError(message, {"code": "already-exists"})
         current = _settings_of(existing)
         for setting, value in _apply(current, settings).items():
-            if setting not in current:
-                raise TypeError(f"unknown collection setting {setting!r}")
             if value != current[setting]:
                 message = f"the collection {name} has {setting}={current[setting]!r}, not {value!r}"
                 raise ConflictError(message, {"code": "collection-settings-conflict"})
@@ -55,6 +56,7 @@ class CatalogOperations:
         self, name: str, **changes: Unpack[CollectionSettings]
     ) -> Operation[CollectionInfo]:
         """Changes the given settings and keeps the others."""
+        check_names("update_collection", changes, CollectionSettings)
         return (yield from self._change("PATCH", name, changes))
 
     def delete_collection(self, name: str) -> Operation[None]:
@@ -115,7 +117,9 @@ def _encode_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     body: dict[str, Any] = to_json(settings, "settings")
     text_index = body.get("text_index")
 
-    if isinstance(text_index, str):
+    if isinstance(text_index, bool):
+        body["text_index"] = {} if text_index else None
+    elif isinstance(text_index, str):
         body["text_index"] = {"language": text_index}
     elif text_index is not None and isinstance(fields := text_index.get("fields"), str):
         raise TypeError(f"expected a list of fields, got the string {fields!r}")

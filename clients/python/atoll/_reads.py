@@ -9,6 +9,7 @@ from urllib.parse import quote, urlencode
 
 from . import _wire as wire
 from ._catalog import unless_missing
+from ._options import check_names, require_scope
 from ._session import Operation, Page, PagedOperation, Session
 from ._values import to_name
 from .errors import error_from_problem
@@ -44,10 +45,10 @@ class ReadOperations:
         self, namespace: Name, key: Name, **options: Unpack[ReadOptions]
     ) -> Operation[Entry | None]:
         """Returns an entry with all its fields, or `None` if it does not exist."""
+        check_names("get", options, ReadOptions)
+
         target = self._entry_path(namespace, key)
         if query := wire.encode_options(options):
-            if unknown := query.keys() - ReadOptions.__annotations__.keys():
-                raise TypeError(f"get() got an unexpected keyword argument {min(unknown)!r}")
             target += "?" + urlencode(query)
         request = self._session.request("GET", target)
         body = yield from unless_missing(request, "entry-not-found")
@@ -62,6 +63,8 @@ class ReadOperations:
         **options: Unpack[ReadOptions],
     ) -> Operation[list[Entry]]:
         """Returns the entries that exist, in the order of `keys` and once each."""
+        check_names("get_many", options, ReadOptions)
+
         entries: list[Entry] = []
         for ids in id_chunks(namespace, keys):
             request = wire.encode_options({**options, "ids": ids, "include": include})
@@ -71,6 +74,8 @@ class ReadOperations:
 
     def count(self, **scope: Unpack[Scope]) -> Operation[int]:
         """Counts the matching entries. Without namespaces, counts in the entire collection."""
+        check_names("count", scope, Scope)
+
         request = wire.encode_options(scope)
         body = yield from self._session.request("POST", self._path("entries", "count"), request)
         return int(body["count"])
@@ -85,6 +90,9 @@ class ReadOperations:
         **scope: Unpack[Scope],
     ) -> PagedOperation[Entry]:
         """Iterates over up to `limit` matching entries, and fetches pages as needed."""
+        check_names("list_entries", scope, Scope)
+        require_scope("list_entries", scope)
+
         request = wire.encode_options({**scope, "order": order, "include": include})
         return self._list(request, limit, page_size, wire.decode_entry)
 
@@ -93,6 +101,8 @@ class ReadOperations:
 
         Without namespaces, exports the entire collection. The pages are not one snapshot.
         """
+        check_names("export", scope, Scope)
+
         include = ["value", "metadata", "tags", "vector"]
         request = wire.encode_options({**scope, "order": "key:asc", "include": include})
         if not scope.keys() - {"filter", *ReadOptions.__annotations__}:
@@ -148,7 +158,7 @@ class ReadOperations:
         Name the scope with `namespace`, `namespaces`, `prefix` or `all_namespaces=True`. A text
         needs the collection's embedder, unless `mode` is `"keyword"` or a `vector` is given too.
         """
-        request = wire.encode_search(query, options)
+        request = wire.encode_search("search", query, options)
         body = yield from self._session.request("POST", self._path("search"), request)
         return wire.decode_search(body)
 
@@ -157,7 +167,9 @@ class ReadOperations:
     ) -> Operation[list[SearchResult]]:
         """Runs several searches, with `shared` as their defaults. Raises the first failure."""
         results = []
-        requests = (wire.encode_search(None, {**shared, **search}) for search in searches)
+        requests = (
+            wire.encode_search("search_batch", None, {**shared, **search}) for search in searches
+        )
         for chunk in chunks(requests, MAX_SEARCHES_PER_REQUEST):
             target = self._path("search", "batch")
             body = yield from self._session.request("POST", target, {"searches": chunk})
@@ -179,7 +191,11 @@ class ReadOperations:
         **options: Unpack[SearchOptions],
     ) -> Operation[Explanation]:
         """Plans a search. `analyze` also executes it, and `pg_plan` adds PostgreSQL's plans."""
-        request = {**wire.encode_search(query, options), "analyze": analyze, "pg_plan": pg_plan}
+        request = {
+            **wire.encode_search("explain", query, options),
+            "analyze": analyze,
+            "pg_plan": pg_plan,
+        }
         body = yield from self._session.request("POST", self._path("search", "explain"), request)
         answer = body["answer"] and wire.decode_search(body["answer"])
         return wire.decode(Explanation, body, answer=answer)

@@ -9,10 +9,11 @@ from datetime import datetime
 from typing import Any, TypeVar
 from urllib.parse import quote
 
+from ._options import check_names, require_scope
 from ._values import to_json, to_name
 from .errors import EncodingError
 from .filters import Filter
-from .inputs import UNSET
+from .inputs import UNSET, SearchOptions
 from .results import CollectionInfo, Entry, Hit, SearchResult
 
 T = TypeVar("T")
@@ -90,7 +91,10 @@ def encode_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return body
 
 
-def encode_search(query: object, options: Mapping[str, Any]) -> dict[str, Any]:
+def encode_search(method: str, query: object, options: Mapping[str, Any]) -> dict[str, Any]:
+    check_names(method, options, SearchOptions)
+    require_scope(method, options)
+
     fields = dict(options)
     if query is not None:
         name = "text" if isinstance(query, str) else "vector"

@@ -40,7 +40,7 @@ class TextIndex(TypedDict, total=False):
 
 
 class CollectionSettings(TypedDict, total=False):
-    """A collection's settings. `text_index="english"` is short for `{"language": "english"}`."""
+    """A collection's settings. `text_index` is `True` for English, a language or a `TextIndex`."""
 
     dimensions: int | None
     metric: Literal["cosine", "l2", "dot"]
@@ -48,7 +48,7 @@ class CollectionSettings(TypedDict, total=False):
     distribution: Literal["hash", "reference"]
     durability: Literal["quorum", "local", "ephemeral"]
     index: Mapping[str, str | None]
-    text_index: str | TextIndex | None
+    text_index: bool | str | TextIndex | None
     embedder: str | None
     ttl_seconds: int | None
     namespace_quota: Mapping[str, int | None] | None

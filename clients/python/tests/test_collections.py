@@ -64,6 +64,16 @@ def test_text_index_keeps_its_omitted_members(
     client.delete_collection(collection_name)
 
 
+def test_text_index_takes_a_boolean(connect: Connect, atoll_url: str, collection_name: str) -> None:
+    client, name = connect(atoll_url), collection_name
+    text_index = client.create_collection(name, text_index=True).info().text_index
+    assert text_index and text_index["language"] == "english"
+
+    client.create_collection(name, text_index=True, exist_ok=True)
+    assert client.update_collection(name, text_index=False).text_index is None
+    assert client.update_collection(name, text_index=True).text_index == text_index
+
+
 def test_full_namespace_raises_its_own_error(
     connect: Connect, atoll_url: str, collection_name: str
 ) -> None:

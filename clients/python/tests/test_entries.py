@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import timedelta
+from typing import Any
 
 import numpy as np
 import pytest
@@ -200,3 +201,19 @@ def test_append_returns_ascending_keys_once(notes: Collection, namespace: str) -
     assert notes.append(namespace, entries, idempotency_key=namespace) == keys
     stored = [(entry.key, entry.value) for entry in notes.list_entries(namespace=namespace)]
     assert stored == list(zip(keys, "012", strict=True))
+
+
+def test_wrong_arguments_are_reported_with_pythons_names(notes: Collection) -> None:
+    collection: Any = notes
+    for method in (collection.search, collection.explain):
+        with pytest.raises(TypeError, match="all_namespaces=True"):
+            method("tea")
+        with pytest.raises(TypeError, match="'limit': use `k`"):
+            method("tea", namespace="ada", limit=3)
+
+    with pytest.raises(TypeError, match="all_namespaces=True"):
+        collection.search_batch([{"text": "tea"}], namespace=None)
+    with pytest.raises(TypeError, match="all_namespaces=True"):
+        list(collection.list_entries())
+    with pytest.raises(TypeError, match="'namspace': use `namespace`"):
+        collection.count(namspace="ada")
