@@ -118,9 +118,11 @@ class AsyncCollection(_Driver):
 class AsyncClient(_Driver):
     """A client for one cluster. Tasks, event loops and forked processes can share it.
 
-    `url` is one or more coordinators, as a list or separated by commas. `url`, `api_key` and
-    `ca_file` default to `ATOLL_URL`, `ATOLL_KEY` and `ATOLL_CA_FILE`. `timeout` is each attempt's
-    deadline in seconds, at most 60, and defaults to the server's.
+    `url` is one or more coordinators, as a list or separated by commas. `url` and `ca_file`
+    default to `ATOLL_URL` and `ATOLL_CA_FILE`. `api_key` defaults to the content of
+    `ATOLL_KEY_FILE`, or else to `ATOLL_KEY`. `timeout` is each attempt's deadline in seconds, at
+    most 60, and defaults to the server's. `durability` overrides the collections' setting for this
+    client's writes.
     """
 
     _operations: CatalogOperations

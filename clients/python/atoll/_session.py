@@ -12,6 +12,7 @@ import ssl
 import uuid
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import httpx
@@ -90,7 +91,7 @@ class Session:
         self.token: str | None = None
 
         headers = {}
-        if api_key := (os.environ.get("ATOLL_KEY", "") if api_key is None else api_key).strip():
+        if api_key := (_default_api_key() if api_key is None else api_key).strip():
             # httpx would quote an invalid header, and so the key, in its error.
             if not (api_key.isascii() and api_key.isprintable()):
                 raise ValueError("the API key contains invalid characters")
@@ -202,6 +203,20 @@ class Session:
             if item["problem"]:
                 item["error"] = final_error(error_from_problem(item["problem"]))
         return batch
+
+
+def _default_api_key() -> str:
+    """Returns the environment's API key, or an empty string. The file wins, as in the CLI."""
+    file = os.environ.get("ATOLL_KEY_FILE")
+    if not file:
+        return os.environ.get("ATOLL_KEY", "")
+
+    try:
+        return Path(file).read_text(encoding="utf-8", errors="replace")
+    except OSError as error:
+        raise OSError(
+            error.errno, f"failed to read ATOLL_KEY_FILE: {error.strerror}", file
+        ) from None
 
 
 def key_or_new(idempotency_key: str | None) -> str:

@@ -3,6 +3,7 @@
 import socket
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import httpx
 import pytest
@@ -165,3 +166,19 @@ def test_requests_carry_the_token_key_and_deadline(
     with pytest.raises(atoll.AccessError):
         connect().list_aliases()
     assert proxy.requests[-1].headers["Authorization"] == "Bearer atoll_secret"
+
+
+def test_key_file_takes_precedence_over_the_variable(
+    connect: Connect, proxy: Proxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("ATOLL_KEY", "atoll_variable")
+    monkeypatch.setenv("ATOLL_KEY_FILE", str(tmp_path / "key"))
+    with pytest.raises(FileNotFoundError, match="ATOLL_KEY_FILE"):
+        connect(proxy.url)
+
+    (tmp_path / "key").write_text("atoll_file\n")
+    for argument, expected in [(None, "atoll_file"), ("atoll_argument", "atoll_argument")]:
+        proxy.faults.append(reject(401, "unauthenticated"))
+        with pytest.raises(atoll.AccessError):
+            connect(proxy.url, api_key=argument).list_aliases()
+        assert proxy.requests[-1].headers["Authorization"] == f"Bearer {expected}"

@@ -56,7 +56,10 @@ class AtollDocumentStore:
     ) -> None:
         self.namespace = namespace
         self._connection = {"url": url, "api_key": api_key, "ca_file": ca_file}
-        self._client = Client(url, api_key=api_key.resolve_value() or "", ca_file=ca_file)
+
+        # The client's own default also covers `ATOLL_KEY_FILE`.
+        key = None if api_key == _DEFAULT_KEY else api_key.resolve_value() or ""
+        self._client = Client(url, api_key=key, ca_file=ca_file)
         self.collection = self._client.collection(collection)
         self._metric: str | None = None
 
