@@ -2,6 +2,7 @@
 
 `ATOLL_TEST_URL` selects a running cluster. Otherwise `atoll dev` is started from `ATOLL_BIN_DIR`
 (default: the repository's `target/debug`), at `ATOLL_TEST_PORT` or at a free range of ports.
+Tests of the embedder `topics` need such a cluster, and fail on another one.
 The MCP tests always start a second cluster, which has API keys.
 """
 
@@ -20,6 +21,8 @@ from pathlib import Path
 import pytest
 
 import atoll
+
+from .embedding import serve_embedder
 
 pytest_plugins = ["tests.support"]
 
@@ -96,7 +99,9 @@ def atoll_url() -> Iterator[str]:
     if url := os.environ.get("ATOLL_TEST_URL"):
         yield url
         return
-    with start_cluster(os.environ.get("ATOLL_TEST_PORT")) as url:
+
+    port = os.environ.get("ATOLL_TEST_PORT")
+    with serve_embedder() as embedder, start_cluster(port, **embedder) as url:
         yield url
 
 

@@ -11,44 +11,63 @@ import numpy as np
 from langchain_core.documents import Document
 from langchain_core.embeddings import Embeddings
 from langchain_core.vectorstores import VectorStore, VectorStoreRetriever
-from langchain_core.vectorstores.utils import maximal_marginal_relevance
+from numpy.typing import NDArray
 
-from .. import Collection, Entry, Filter, Hit
+from .. import Client, Collection, CollectionInfo, Entry, Filter, Hit, Name
+from .._options import has_scope
+from .._values import to_name
 from ._arguments import reject_arguments
 from ._langchain_filters import translate
 
 MAX_DOCUMENTS_PER_REQUEST = 256
+# The metadata member with the namespace of a document from a search of several namespaces.
+NAMESPACE_MEMBER = "_namespace"
 
 
 class AtollVectorStore(VectorStore):
     """Stores each document as one entry in `namespace`, unless a call names another one.
+
+    `collection` may be a name, which `client` opens. A missing collection is then created with the
+    dimensions of `embedding`. Without `embedding`, the collection's embedder computes the vectors.
 
     Searches take the options of `Collection.search`, such as `mode="hybrid"`, `fusion` or another
     scope. A `filter` is an `atoll.Filter`, or a dictionary such as `{"year": {"$gte": 2020}}`.
     """
 
     def __init__(
-        self, collection: Collection, embedding: Embeddings, *, namespace: str = "default"
+        self,
+        collection: Collection | str,
+        embedding: Embeddings | None = None,
+        *,
+        namespace: Name = "default",
+        client: Client | None = None,
     ) -> None:
+        if isinstance(collection, str):
+            collection = _open(client or Client(), collection, embedding)
+        elif client is not None:
+            raise TypeError("pass `client` only with a collection's name")
+        if embedding is None:
+            _check_takes_text(collection.info())
+
         self.collection = collection
         self.namespace = namespace
         self._embedding = embedding
 
     @property
-    def embeddings(self) -> Embeddings:
+    def embeddings(self) -> Embeddings | None:
         return self._embedding
 
     @classmethod
     def from_texts(
         cls,
         texts: list[str],
-        embedding: Embeddings,
+        embedding: Embeddings | None = None,
         metadatas: list[dict[str, Any]] | None = None,
         *,
         ids: list[str] | None = None,
         **kwargs: Any,
     ) -> Self:
-        """Creates a store from the keywords `collection` and `namespace`, and adds the texts."""
+        """Passes keywords such as `collection` to the constructor, and adds the texts."""
         store = cls(embedding=embedding, **kwargs)
         store.add_texts(texts, metadatas, ids=ids)
         return store
@@ -63,8 +82,8 @@ class AtollVectorStore(VectorStore):
         texts: Iterable[str],
         metadatas: list[dict[str, Any]] | None = None,
         *,
-        ids: Sequence[str | None] | None = None,
-        namespace: str | None = None,
+        ids: Sequence[Name | None] | None = None,
+        namespace: Name | None = None,
         batch_size: int = MAX_DOCUMENTS_PER_REQUEST,
         **kwargs: Any,
     ) -> list[str]:
@@ -75,15 +94,20 @@ class AtollVectorStore(VectorStore):
         reject_arguments("add_texts", kwargs)
 
         texts = list(texts)
-        keys = [key or str(uuid.uuid4()) for key in ids or [None] * len(texts)]
+        given = ids or [None] * len(texts)
+        keys = [str(uuid.uuid4()) if key in (None, "") else to_name(key, "an ID") for key in given]
         rows = zip(keys, texts, metadatas or [{}] * len(texts), strict=True)
         entries = {key: {"key": key, "value": text, "metadata": meta} for key, text, meta in rows}
         if not entries:
             return []
 
+        vectors = None
+        if self._embedding is not None:
+            vectors = self._embedding.embed_documents([str(e["value"]) for e in entries.values()])
+
         self.collection.upsert(
             entries.values(),
-            vectors=self._embedding.embed_documents([str(e["value"]) for e in entries.values()]),
+            vectors=vectors,
             namespace=self._namespace(namespace),
             batch_size=min(batch_size, MAX_DOCUMENTS_PER_REQUEST),
         )
@@ -97,7 +121,7 @@ class AtollVectorStore(VectorStore):
         ids: list[str] | None = None,
         *,
         filter: Filter | Mapping[str, Any] | None = None,
-        namespace: str | None = None,
+        namespace: Name | None = None,
         **kwargs: Any,
     ) -> bool:
         """Deletes documents by `ids` or by `filter`."""
@@ -128,25 +152,20 @@ class AtollVectorStore(VectorStore):
         self, query: str, k: int = 4, **kwargs: Any
     ) -> list[tuple[Document, float]]:
         """Returns documents with Atoll's scores. A higher score is better."""
-        mode = kwargs.get("mode") or "vector"
-        vector = None if mode == "keyword" else self._embedding.embed_query(query)
-        hits = self._search(k, vector=vector, text=None if mode == "vector" else query, **kwargs)
-        return [(_document(hit), hit.score) for hit in hits]
+        options = self._query_options(query, kwargs.get("mode"))
+        return [(document, hit.score) for document, hit in self._search(k, **options, **kwargs)]
 
     def similarity_search_by_vector(
         self, embedding: list[float], k: int = 4, **kwargs: Any
     ) -> list[Document]:
-        return [_document(hit) for hit in self._search(k, vector=embedding, **kwargs)]
+        return [document for document, _ in self._search(k, vector=embedding, **kwargs)]
 
     def max_marginal_relevance_search(
         self, query: str, k: int = 4, fetch_k: int = 20, lambda_mult: float = 0.5, **kwargs: Any
     ) -> list[Document]:
-        """Selects `k` diverse documents from the best `fetch_k` of a vector or hybrid search."""
-        if kwargs.get("mode") == "hybrid":
-            kwargs.setdefault("text", query)
-        return self.max_marginal_relevance_search_by_vector(
-            self._embedding.embed_query(query), k, fetch_k, lambda_mult, **kwargs
-        )
+        """Selects `k` diverse documents from the best `fetch_k` of a search."""
+        options = self._query_options(query, kwargs.get("mode"))
+        return self._search_diverse(k, fetch_k, lambda_mult, **options, **kwargs)
 
     def max_marginal_relevance_search_by_vector(
         self,
@@ -156,31 +175,93 @@ class AtollVectorStore(VectorStore):
         lambda_mult: float = 0.5,
         **kwargs: Any,
     ) -> list[Document]:
-        include = ["value", "metadata", "vector"]
-        found = self._search(fetch_k, vector=embedding, include=include, **kwargs)
-        hits = [hit for hit in found if hit.vector]
-        vectors = [hit.vector for hit in found if hit.vector]
-        selected = maximal_marginal_relevance(np.array(embedding), vectors, lambda_mult, k)
-        return [_document(hits[position]) for position in selected]
+        return self._search_diverse(k, fetch_k, lambda_mult, vector=embedding, **kwargs)
 
     def _select_relevance_score_fn(self) -> Callable[[float], float]:
         # Atoll's scores are similarities already.
         return lambda score: score
 
-    def _namespace(self, namespace: str | None) -> str:
+    def _namespace(self, namespace: Name | None) -> Name:
         return self.namespace if namespace is None else namespace
 
-    def _search(self, k: int, **options: Any) -> list[Hit]:
-        if not any(options.get(n) is not None for n in ("namespace", "namespaces", "prefix")):
-            options["namespace"] = None if options.get("all_namespaces") else self.namespace
+    def _query_options(self, query: str, mode: str | None) -> dict[str, Any]:
+        """With its own embedding model, the store sends the text only if `mode` needs it."""
+        if self._embedding is None or mode == "keyword":
+            return {"text": query}
+
+        vector = self._embedding.embed_query(query)
+        return {"vector": vector, "text": query if mode == "hybrid" else None}
+
+    def _search(self, k: int, **options: Any) -> list[tuple[Document, Hit]]:
+        if not has_scope(options):
+            options["namespace"] = self.namespace
         if options.get("filter") is not None:
             options["filter"] = translate(options["filter"])
         if (threshold := options.pop("score_threshold", None)) is not None:
             if options.get("min_score") is not None:
                 raise ValueError("pass `score_threshold` or `min_score`, not both")
             options["min_score"] = threshold
-        return self.collection.search(k=k, **options).hits
+
+        found = [(_document(hit), hit) for hit in self.collection.search(k=k, **options)]
+        if options.get("namespace") is None:
+            for document, hit in found:
+                document.metadata[NAMESPACE_MEMBER] = hit.namespace
+        return found
+
+    def _search_diverse(
+        self, k: int, fetch_k: int, lambda_mult: float, **options: Any
+    ) -> list[Document]:
+        found = self._search(fetch_k, include=["value", "metadata", "vector"], **options)
+        found = [(document, hit) for document, hit in found if hit.vector]
+        if not found:
+            return []
+
+        vectors = _unit_vectors([hit.vector for _, hit in found])
+        if options.get("vector") is None:
+            # The collection's embedder does not return the query's vector.
+            relevance = np.array([hit.score for _, hit in found])
+        else:
+            relevance = vectors @ _unit_vectors([options["vector"]])[0]
+
+        return [found[i][0] for i in _select_diverse(relevance, vectors, k, lambda_mult)]
+
+
+def _open(client: Client, name: str, embedding: Embeddings | None) -> Collection:
+    """Returns a collection, and creates a missing one if `embedding` reveals its dimensions."""
+    if embedding is None or client.collection_exists(name):
+        return client.collection(name)
+
+    dimensions = len(embedding.embed_query(name))
+    return client.create_collection(name, dimensions=dimensions, text_index=True, exist_ok=True)
+
+
+def _check_takes_text(info: CollectionInfo) -> None:
+    is_keyword_only = info.dimensions is None and info.text_index is not None
+    if info.embedder is None and not is_keyword_only:
+        raise ValueError(f"the collection {info.name} has no embedder: pass `embedding`")
 
 
 def _document(entry: Entry | Hit) -> Document:
     return Document(id=entry.key, page_content=entry.value or "", metadata=entry.metadata or {})
+
+
+def _unit_vectors(vectors: list[Any]) -> NDArray[Any]:
+    matrix = np.array(vectors, dtype=float)
+    lengths = np.linalg.norm(matrix, axis=1, keepdims=True)
+    matrix /= np.where(lengths > 0, lengths, 1)
+    return matrix
+
+
+def _select_diverse(
+    relevance: NDArray[Any], vectors: NDArray[Any], k: int, lambda_mult: float
+) -> list[int]:
+    """Returns positions by maximal marginal relevance (Carbonell and Goldstein, 1998)."""
+    similarity = vectors @ vectors.T
+    selected = [int(relevance.argmax())]
+
+    while len(selected) < min(k, len(vectors)):
+        gains = lambda_mult * relevance - (1 - lambda_mult) * similarity[selected].max(axis=0)
+        gains[selected] = -np.inf
+        selected.append(int(gains.argmax()))
+
+    return selected[:k]

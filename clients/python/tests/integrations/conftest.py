@@ -7,8 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 import atoll
-
-from .embedding import DIMENSIONS
+from tests.embedding import DIMENSIONS
 
 os.environ["HAYSTACK_TELEMETRY_ENABLED"] = "False"
 

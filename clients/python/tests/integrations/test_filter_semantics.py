@@ -28,8 +28,7 @@ import atoll
 from atoll.integrations import langchain, llama_index
 from atoll.integrations.haystack import AtollDocumentStore, AtollEmbeddingRetriever
 from atoll.integrations.langgraph import AtollStore
-
-from .embedding import DIMENSIONS, embed
+from tests.embedding import DIMENSIONS, embed
 
 DOCUMENTS_PER_SEED = 40
 FILTERS_PER_SEED = 120

@@ -23,8 +23,7 @@ from atoll.integrations.haystack import (
     AtollEmbeddingRetriever,
     AtollHybridRetriever,
 )
-
-from .embedding import DIMENSIONS, embed
+from tests.embedding import DIMENSIONS, embed
 
 
 class Fixtures:

@@ -16,9 +16,9 @@ from langchain_postgres import Column, PGEngine, PGVector, PGVectorStore
 
 import atoll
 from atoll.integrations.langchain import AtollVectorStore
+from tests.embedding import DIMENSIONS, embed
 
 from ..command_line import CommandLine
-from .embedding import DIMENSIONS, embed
 
 
 class Embedder(Embeddings):

@@ -1,11 +1,16 @@
 """LangChain's standard suites, and the features that they omit."""
 
+import uuid
+from datetime import date
+from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from langchain_core.documents import Document
 from langchain_core.embeddings import Embeddings
 from langchain_core.indexing import InMemoryRecordManager, index
+from langchain_core.vectorstores.utils import maximal_marginal_relevance
 from langchain_tests.integration_tests import (
     RetrieversIntegrationTests,
     VectorStoreIntegrationTests,
@@ -13,8 +18,7 @@ from langchain_tests.integration_tests import (
 
 import atoll
 from atoll.integrations.langchain import AtollVectorStore
-
-from .embedding import embed
+from tests.embedding import DIMENSIONS, embed
 
 DOCUMENTS = [
     Document("tea at four", id="a", metadata={"year": 2020, "lang": "en"}),
@@ -134,7 +138,11 @@ def test_search_spans_namespaces_only_on_request(store: AtollVectorStore) -> Non
     other = AtollVectorStore(store.collection, store.embeddings, namespace=f"{store.namespace}/2")
     other.add_texts(["dog", "cat"], ids=["e", "e"])
     assert "e" not in ids(store.similarity_search("cat", k=9))
-    assert store.similarity_search("cat", k=1, prefix=store.namespace) == [Document("cat", id="e")]
+    assert other.similarity_search("cat", k=1) == [Document("cat", id="e")]
+
+    expected = [Document("cat", id="e", metadata={"_namespace": other.namespace})]
+    assert store.similarity_search("cat", k=1, prefix=store.namespace) == expected
+    assert store.max_marginal_relevance_search("cat", k=1, prefix=store.namespace) == expected
 
 
 def test_delete_needs_ids_or_a_filter(store: AtollVectorStore) -> None:
@@ -194,7 +202,7 @@ async def test_unknown_arguments_are_rejected(store: AtollVectorStore) -> None:
             await getattr(store, f"a{name}")(argument, tenant="bob")
 
     for search_type in ("similarity", "similarity_score_threshold", "mmr"):
-        with pytest.raises(atoll.InvalidRequestError, match="tenant"):
+        with pytest.raises(TypeError, match="tenant"):
             await store.asearch("tea", search_type, tenant="bob")
     with pytest.raises(TypeError, match="search_kwargs"):
         store.as_retriever(filter={"lang": "en"})
@@ -209,3 +217,53 @@ def test_documents_keep_their_ids_if_ids_is_none(store: AtollVectorStore) -> Non
 
 def test_mmr_selects_from_only_fetch_k_documents(store: AtollVectorStore) -> None:
     assert len(store.max_marginal_relevance_search("tea", k=4, fetch_k=2)) == 2
+
+
+@pytest.mark.parametrize("lambda_mult", [0, 0.3, 0.7, 1])
+def test_mmr_selects_what_langchain_selects(store: AtollVectorStore, lambda_mult: float) -> None:
+    vectors = [embed(document.page_content) for document in DOCUMENTS]
+    expected = maximal_marginal_relevance(np.array(embed("drink")), vectors, lambda_mult, 3)
+
+    found = store.max_marginal_relevance_search("drink", 3, lambda_mult=lambda_mult)
+    assert found == [DOCUMENTS[position] for position in expected]
+
+
+def test_collection_name_is_created_once_and_then_opened(
+    atoll_client: atoll.Client,
+    atoll_url: str,
+    collection_name: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("ATOLL_URL", atoll_url)
+    with pytest.raises(atoll.NotFoundError):
+        AtollVectorStore(collection_name)
+
+    AtollVectorStore.from_documents(DOCUMENTS, TopicEmbeddings(), collection=collection_name)
+    store = AtollVectorStore(collection_name, TopicEmbeddings(), client=atoll_client)
+    assert store.collection.info().dimensions == DIMENSIONS
+    assert ids(store.similarity_search("zx81", mode="keyword")) == "d"
+
+    with pytest.raises(ValueError, match="no embedder: pass `embedding`"):
+        AtollVectorStore(collection_name)
+
+
+def test_store_without_embedding_uses_the_collections_embedder(
+    atoll_client: atoll.Client, collection_name: str
+) -> None:
+    collection = atoll_client.create_collection(
+        collection_name, dimensions=DIMENSIONS, embedder="topics"
+    )
+    store = AtollVectorStore(collection)
+    store.add_documents(DOCUMENTS)
+
+    assert sorted(ids(store.similarity_search("drink", k=2))) == ["a", "b"]
+    assert ids(store.max_marginal_relevance_search("drink", k=2, lambda_mult=0.2)) in ("ad", "bd")
+
+
+def test_ids_and_metadata_take_ordinary_values(collection: atoll.Collection) -> None:
+    store = AtollVectorStore(collection, TopicEmbeddings(), namespace=uuid.uuid4())
+    metadata = {"source": Path("a.md"), "due": date(2031, 1, 2)}
+    assert store.add_texts(["tea", "bus"], [metadata, {}], ids=[0, 1]) == ["0", "1"]
+
+    [found] = store.similarity_search("bus", filter=metadata)
+    assert (found.id, found.metadata) == ("0", {"source": "a.md", "due": "2031-01-02"})

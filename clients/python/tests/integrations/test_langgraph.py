@@ -19,8 +19,7 @@ from langgraph.store.memory import InMemoryStore
 
 import atoll
 from atoll.integrations.langgraph import AtollStore
-
-from .embedding import DIMENSIONS, embed
+from tests.embedding import DIMENSIONS, embed
 
 BATCHES_PER_SEED = 40
 EXPIRY_TIMEOUT_SECONDS = 120

@@ -21,8 +21,7 @@ from llama_index.core.vector_stores.utils import build_metadata_filter_fn
 
 import atoll
 from atoll.integrations.llama_index import AtollVectorStore
-
-from .embedding import DIMENSIONS, embed
+from tests.embedding import DIMENSIONS, embed
 
 TEXTS = {"a": "tea at four", "b": "coffee at nine", "c": "tea on the train", "d": "bus ticket zx81"}
 METADATA: dict[str, dict[str, Any]] = {
