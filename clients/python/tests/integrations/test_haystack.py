@@ -4,6 +4,8 @@ import pickle
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from datetime import date
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -197,3 +199,23 @@ def test_field_with_numbers_and_strings_has_no_range(store: AtollDocumentStore) 
 def test_pickled_store_reads_the_same_namespace(store: AtollDocumentStore) -> None:
     with closing(pickle.loads(pickle.dumps(store))) as other:
         assert other.count_documents() == 3
+
+
+def test_meta_takes_ordinary_values(store: AtollDocumentStore) -> None:
+    meta = {"source": Path("a.md"), "at": np.datetime64("2031-01-02T12", "ns")}
+    store.write_documents([Document(id="x", meta=meta)])
+
+    for condition in (where("source", "==", Path("a.md")), where("at", ">", date(2031, 1, 2))):
+        assert [document.id for document in store.filter_documents(condition)] == ["x"]
+    with pytest.raises(atoll.EncodingError, match=r"'y': meta\.raw"):
+        store.write_documents([Document(id="y", meta={"raw": b""})])
+
+
+def test_default_key_comes_from_the_key_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saved = AtollDocumentStore("docs").to_dict()
+    monkeypatch.setenv("ATOLL_KEY_FILE", str(tmp_path / "missing"))
+
+    with pytest.raises(FileNotFoundError, match="ATOLL_KEY_FILE"):
+        AtollDocumentStore.from_dict(saved)

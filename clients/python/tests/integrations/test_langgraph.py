@@ -2,6 +2,7 @@
 
 import random
 import time
+from datetime import date
 from typing import Any
 
 import pytest
@@ -192,3 +193,13 @@ def test_unknown_options_are_rejected(collection: atoll.Collection) -> None:
     match_type: Any = "infix"
     with pytest.raises(ValueError, match="infix"):
         AtollStore(collection).batch([ListNamespacesOp((MatchCondition(match_type, ("a",)),))])
+
+
+def test_items_take_ordinary_values(collection: atoll.Collection, namespace: str) -> None:
+    store = AtollStore(collection, root=namespace, index={**INDEX, "fields": ["$"]})
+    store.put(("ada",), "k", {"days": [date(2031, 1, 2)]})
+
+    [item] = store.search(("ada",), filter={"days": [date(2031, 1, 2)]})
+    assert item.value == {"days": ["2031-01-02"]}
+    with pytest.raises(atoll.EncodingError, match=r"'bad': value\.raw"):
+        store.put(("ada",), "bad", {"raw": b""})
