@@ -75,6 +75,7 @@ nav:
       - Use:
           - how-to/console.md
           - how-to/python.md
+          - how-to/typescript.md
           - how-to/frameworks.md
           - how-to/mcp.md
           - how-to/import.md

@@ -1,0 +1,178 @@
+// The client, with the operations on collections and aliases.
+
+import { segment } from "./arguments.ts";
+import { Collection } from "./collection.ts";
+import { encodeFields, invalid } from "./encode.ts";
+import { ConflictError, unlessMissing } from "./errors.ts";
+import type {
+  CallOptions,
+  ClientOptions,
+  CollectionSettings,
+  CreateCollectionOptions,
+  Metadata,
+} from "./inputs.ts";
+import { collectionPath } from "./reader.ts";
+import type { Alias, CollectionInfo } from "./results.ts";
+import { type Request, Session } from "./session.ts";
+
+/** A client for one cluster. Concurrent calls can share it, and it needs no closing. */
+export class AtollClient {
+  readonly #session: Session;
+
+  constructor(options: ClientOptions = {}) {
+    if (typeof options === "string" || options instanceof URL) {
+      throw invalid("the argument", "is a URL", "pass { url }");
+    }
+
+    this.#session = new Session(options);
+  }
+
+  /** The latest session token. Give it to another client to read this client's writes there. */
+  get sessionToken(): string | undefined {
+    return this.#session.token;
+  }
+
+  set sessionToken(token: string | undefined) {
+    this.#session.token = token;
+  }
+
+  /** Returns a collection or an alias, without checking that it exists. */
+  collection<M extends object = Metadata>(name: string): Collection<M> {
+    return new Collection(this.#session, name);
+  }
+
+  /**
+   * Creates a collection. An existing one is not changed. It causes a `ConflictError`, unless
+   * `ifNotExists` is set and the collection has the given settings.
+   */
+  async createCollection<M extends object = Metadata>(
+    name: string,
+    { ifNotExists, signal, ...given }: CreateCollectionOptions = {},
+  ): Promise<Collection<M>> {
+    const settings = expandSettings(given);
+
+    // The API's PUT would reset the omitted settings of an existing collection.
+    const existing = await this.#find(name, signal);
+    if (!existing) {
+      await this.#change("PUT", collectionPath(name), signal, settings);
+      return this.collection(name);
+    }
+
+    if (!ifNotExists) {
+      const message = `the collection ${name} exists: pass ifNotExists: true to use it`;
+      throw new ConflictError(message, { code: "already-exists" });
+    }
+
+    const difference = findDifference(settings, existing);
+    if (difference) {
+      const message = `the collection ${name} has ${difference}`;
+      throw new ConflictError(message, { code: "collection-settings-conflict" });
+    }
+
+    // An empty patch returns when the collection is usable.
+    if (existing.state === "creating") {
+      await this.updateCollection(existing.name, { signal });
+    }
+    return this.collection(name);
+  }
+
+  /** Changes the given settings and keeps the others. Null removes an optional setting. */
+  async updateCollection(
+    name: string,
+    { signal, ...changes }: CollectionSettings & CallOptions,
+  ): Promise<CollectionInfo> {
+    return this.#change("PATCH", collectionPath(name), signal, expandSettings(changes));
+  }
+
+  /** Drops a collection with all its entries, if it exists. */
+  async deleteCollection(name: string, { signal }: CallOptions = {}): Promise<void> {
+    await unlessMissing(
+      this.#change("DELETE", collectionPath(name), signal),
+      "collection-not-found",
+    );
+  }
+
+  /** Returns whether a collection or an alias has this name. */
+  async collectionExists(name: string, { signal }: CallOptions = {}): Promise<boolean> {
+    return (await this.#find(name, signal)) !== null;
+  }
+
+  /** Returns all collections, with cached counts. */
+  async listCollections({ signal }: CallOptions = {}): Promise<CollectionInfo[]> {
+    const request = { method: "GET", path: "/v1/collections", signal } as const;
+
+    const response = await this.#session.request<{ collections: CollectionInfo[] }>(request);
+    return response.collections;
+  }
+
+  /** Creates an alias, or atomically points it to another collection. */
+  async setAlias(name: string, collection: string, { signal }: CallOptions = {}): Promise<void> {
+    await this.#change("PUT", aliasPath(name), signal, { collection });
+  }
+
+  /** Deletes an alias, if it exists. */
+  async deleteAlias(name: string, { signal }: CallOptions = {}): Promise<void> {
+    await unlessMissing(this.#change("DELETE", aliasPath(name), signal), "alias-not-found");
+  }
+
+  async listAliases({ signal }: CallOptions = {}): Promise<Alias[]> {
+    const request = { method: "GET", path: "/v1/aliases", signal } as const;
+
+    const response = await this.#session.request<{ aliases: Alias[] }>(request);
+    return response.aliases;
+  }
+
+  async #find(name: string, signal: AbortSignal | undefined): Promise<CollectionInfo | null> {
+    const info = await unlessMissing(
+      this.collection(name).info({ signal }),
+      "collection-not-found",
+    );
+
+    return info?.state === "dropping" ? null : info;
+  }
+
+  #change<T>(
+    method: Request["method"],
+    path: string,
+    signal: AbortSignal | undefined,
+    fields?: object,
+  ): Promise<T> {
+    const body = fields && encodeFields(fields);
+
+    return this.#session.request({ method, path, body, signal, write: {} });
+  }
+}
+
+function aliasPath(name: string): string {
+  return `/v1/aliases/${segment(name, "the alias's name")}`;
+}
+
+function expandSettings(settings: CollectionSettings): CollectionSettings {
+  const { textIndex } = settings;
+
+  return typeof textIndex === "string"
+    ? { ...settings, textIndex: { language: textIndex } }
+    : settings;
+}
+
+/** Describes the first given setting that has another value. Omitted settings match any value. */
+function findDifference(wanted: object, actual: object, prefix = ""): string | undefined {
+  for (const [name, value] of Object.entries(wanted)) {
+    const current: unknown = Reflect.get(actual, name) ?? null;
+
+    if (isRecord(value) && isRecord(current)) {
+      const difference = findDifference(value, current, `${prefix}${name}.`);
+      if (difference) {
+        return difference;
+      }
+    } else if (value !== undefined && JSON.stringify(value) !== JSON.stringify(current)) {
+      return `${prefix}${name} ${JSON.stringify(current)}, not ${JSON.stringify(value)}`;
+    }
+  }
+
+  return undefined;
+}
+
+function isRecord(value: unknown): value is object {
+  return typeof value === "object" && value !== null && !Array.isArray(value);
+}
