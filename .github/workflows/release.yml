@@ -28,6 +28,7 @@ jobs:
         run: |
           grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
           grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" clients/python/pyproject.toml
+          grep -Fx "  \"version\": \"${GITHUB_REF_NAME#v}\"," clients/typescript/package.json
       - name: Install the prerequisites
         run: |
           apt-get update
