@@ -4,6 +4,7 @@ import { describe, invalid, wellFormed } from "./encode.ts";
 import type { Selection } from "./inputs.ts";
 
 const SCOPE_FIELDS = ["namespace", "namespaces", "prefix", "allNamespaces"] as const;
+const SCOPE_ADVICE = "pass namespace, namespaces, prefix or allNamespaces: true";
 
 /** Returns a name as a segment of a URL's path. */
 export function segment(name: string, location: string): string {
@@ -30,8 +31,7 @@ export function scoped<T extends Selection>(options: T) {
   const named = SCOPE_FIELDS.filter((name) => name in options);
   const [first] = named;
   if (first && named.every((name) => (options[name] ?? false) === false)) {
-    const advice = `pass one of ${SCOPE_FIELDS.join(", ")}`;
-    throw invalid(first, `is ${options[first]}`, advice);
+    throw invalid(first, `is ${options[first]}`, SCOPE_ADVICE);
   }
 
   const { allNamespaces, ...rest } = options;
@@ -41,6 +41,13 @@ export function scoped<T extends Selection>(options: T) {
 /** Returns whether the options name the namespaces to read. */
 export function hasScope(options: Selection): boolean {
   return SCOPE_FIELDS.some((name) => name in options);
+}
+
+/** Rejects a search or a list without a scope. The server's message has the API's names. */
+export function requireScope(options: Selection | undefined, location: string): void {
+  if (!options || !hasScope(options)) {
+    throw invalid(location, "has no scope", SCOPE_ADVICE);
+  }
 }
 
 /** Rejects the options that remain after a method has taken its own, such as a misspelled one. */

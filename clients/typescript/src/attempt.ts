@@ -11,9 +11,15 @@ const QUOTED_RESPONSE_LENGTH = 200;
 const AMBIGUOUS_CODES = ["write-outcome-unknown", "shard-unavailable"];
 /** The statuses with which a proxy reports a transient failure. */
 const TRANSIENT_STATUSES = [429, 502, 503, 504];
-/** The runtime's codes for failures that happen before any byte of the request is sent. */
-const UNSENT_CODE = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$/;
-const HANDSHAKE_CODE = /CERT|^UNABLE_TO_VERIFY_|^ERR_SSL_WRONG_VERSION_NUMBER$/;
+/** Node.js's codes for failures that happen before the request is sent, each with its advice. */
+const UNSENT_FAILURES: [code: RegExp, advice: string][] = [
+  [/^(ECONNREFUSED|UND_ERR_CONNECT_TIMEOUT)$/, "check the URL and that the coordinator is running"],
+  [/^(ENOTFOUND|EAI_AGAIN)$/, "check the URL's host name"],
+  [/^bad port$/, "fetch blocks this port, so use another"],
+  [/^ERR_SSL_WRONG_VERSION_NUMBER$/, "the port does not use TLS, so use http://"],
+  [/SELF_SIGNED|^UNABLE_TO_/, "set NODE_EXTRA_CA_CERTS to trust its CA"],
+  [/^CERT_|^ERR_TLS_CERT_/, "check the coordinator's certificate"],
+];
 
 export interface Attempt {
   fetch: NonNullable<ClientOptions["fetch"]>;
@@ -121,13 +127,10 @@ function networkFailure(origin: string, cause: unknown): Failure {
   // Node.js reports only "fetch failed", and has the reason in `cause`.
   type Reason = { cause?: Reason; code?: unknown; message?: string } | undefined;
   const reason = (cause as Reason)?.cause ?? (cause as Reason);
-  const code = String(reason?.code);
+  const code = String(reason?.code ?? reason?.message);
+  const advice = UNSENT_FAILURES.find(([pattern]) => pattern.test(code))?.[1];
 
-  const message = `no response from ${origin}: ${reason?.message || code}`;
-  return {
-    kind: "failure",
-    error: new UnavailableError(message, {}, { cause }),
-    mayBeApplied: !UNSENT_CODE.test(code) && !HANDSHAKE_CODE.test(code),
-    retryAfterMs: 0,
-  };
+  const summary = `no response from ${origin}: ${reason?.message?.trim() || code}`;
+  const error = new UnavailableError(advice ? `${summary}; ${advice}` : summary, {}, { cause });
+  return { kind: "failure", error, mayBeApplied: !advice, retryAfterMs: 0 };
 }

@@ -149,10 +149,14 @@ function aliasPath(name: string): string {
 
 function expandSettings(settings: CollectionSettings): CollectionSettings {
   const { textIndex } = settings;
+  if (typeof textIndex === "boolean") {
+    return { ...settings, textIndex: textIndex ? {} : null };
+  }
+  if (typeof textIndex === "string") {
+    return { ...settings, textIndex: { language: textIndex } };
+  }
 
-  return typeof textIndex === "string"
-    ? { ...settings, textIndex: { language: textIndex } }
-    : settings;
+  return settings;
 }
 
 /** Describes the first given setting that has another value. Omitted settings match any value. */

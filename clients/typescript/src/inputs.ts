@@ -5,7 +5,7 @@ import type { Filter } from "./filters.ts";
 export interface ClientOptions {
   /** One or more coordinators. Defaults to `ATOLL_URL`, or `http://127.0.0.1:7700`. */
   url?: string | URL | readonly (string | URL)[];
-  /** Defaults to `ATOLL_KEY`. */
+  /** Defaults to the contents of `ATOLL_KEY_FILE`, or `ATOLL_KEY`. */
   apiKey?: string;
   /** Each attempt's deadline, 1 to 60,000. Defaults to the server's. */
   timeoutMs?: number;
@@ -45,8 +45,8 @@ export interface CollectionSettings {
   distribution?: "hash" | "reference";
   durability?: "quorum" | "local" | "ephemeral";
   index?: IndexSettings;
-  /** `"english"` is short for `{ language: "english" }`. */
-  textIndex?: string | TextIndexSettings | null;
+  /** `"english"` is short for `{ language: "english" }`, and `true` selects the defaults. */
+  textIndex?: boolean | string | TextIndexSettings | null;
   embedder?: string | null;
   ttlSeconds?: number | null;
   namespaceQuota?: { entries?: number | null; bytes?: number | null } | null;

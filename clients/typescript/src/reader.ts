@@ -1,6 +1,14 @@
 // Reads and searches of one collection.
 
-import { hasScope, query, rejectUnknown, requireInteger, scoped, segment } from "./arguments.ts";
+import {
+  hasScope,
+  query,
+  rejectUnknown,
+  requireInteger,
+  requireScope,
+  scoped,
+  segment,
+} from "./arguments.ts";
 import { chunks, idChunks } from "./batches.ts";
 import { encodeFields, invalid } from "./encode.ts";
 import { errorFromProblem, unlessMissing } from "./errors.ts";
@@ -117,6 +125,8 @@ export class CollectionReader<M> {
   async *listEntries<const I extends Include = DefaultInclude>(
     options: Scope & ListOptions<I>,
   ): AsyncGenerator<Entry<M, I>, void> {
+    requireScope(options, "the list");
+
     const { limit, pageSize = DEFAULT_ENTRY_PAGE_SIZE, signal, ...fields } = scoped(options);
     if (limit !== undefined) {
       requireInteger(limit, "limit", 0);
@@ -250,6 +260,8 @@ function encodeSearch(search: Search & CallOptions, location = ""): string {
       'pass { text: "tea", namespace: "ada" } or the like',
     );
   }
+
+  requireScope(search, location || "the search");
 
   const { namespace, signal: _, ...fields } = scoped(search);
   if (namespace === undefined) {

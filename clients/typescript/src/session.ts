@@ -3,6 +3,7 @@
 import { rejectUnknown, requireHeaderValue, requireInteger } from "./arguments.ts";
 import { type Attempt, isAmbiguous, type Outcome, send, type Success } from "./attempt.ts";
 import { invalid } from "./encode.ts";
+import { defaultApiKey, environmentVariable } from "./environment.ts";
 import {
   type AtollError,
   errorFromProblem,
@@ -70,12 +71,12 @@ export class Session {
     rejectUnknown(rest);
 
     this.token = sessionToken;
-    this.#origins = parseUrls(url ?? (environment("ATOLL_URL") || DEFAULT_URL));
+    this.#origins = parseUrls(url ?? (environmentVariable("ATOLL_URL") || DEFAULT_URL));
     this.#fetch = fetch ?? ((target, init) => globalThis.fetch(target, init));
     this.#retries = retries ?? DEFAULT_RETRIES;
     requireInteger(this.#retries, "retries", 0);
 
-    const key = (apiKey ?? environment("ATOLL_KEY"))?.trim();
+    const key = (apiKey ?? defaultApiKey())?.trim();
     if (key) {
       this.#headers["Authorization"] = `Bearer ${requireHeaderValue(key, "apiKey")}`;
     }
@@ -253,10 +254,4 @@ function parseUrls(url: NonNullable<ClientOptions["url"]>): string[] {
     }
     return new URL(text).href.replace(/\/+$/, "");
   });
-}
-
-/** Returns an environment variable, in runtimes that have them. */
-function environment(name: string): string | undefined {
-  const { process } = globalThis as { process?: { env?: Record<string, string | undefined> } };
-  return process?.env?.[name];
 }

@@ -38,6 +38,11 @@ test("creating an existing collection never changes it", async () => {
     client.createCollection(notes.name, { ifNotExists: true, textIndex: "german" }),
     { name: "ConflictError", message: /textIndex.language "english", not "german"/ },
   );
+  await client.createCollection(notes.name, { ifNotExists: true, textIndex: true });
+  await assert.rejects(
+    client.createCollection(notes.name, { ifNotExists: true, textIndex: false }),
+    ConflictError,
+  );
   await assert.rejects(
     client.createCollection(notes.name, { ifNotExists: true, dimensions: null }),
     ConflictError,

@@ -1,5 +1,7 @@
 import assert from "node:assert/strict";
 import { getEventListeners } from "node:events";
+import { rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
 import process from "node:process";
 import { test, type TestContext } from "node:test";
 import { inspect } from "node:util";
@@ -265,6 +267,31 @@ test("the environment configures the client, and the key stays secret", async (c
     showHidden: true,
   });
   assert.ok(!logged.includes("atoll_secret"));
+});
+
+test("a key file takes precedence, and must be readable", async (context) => {
+  const proxy = await startProxy(context);
+  const path = `${tmpdir()}/${uniqueName()}`;
+  Object.assign(process.env, { ATOLL_KEY_FILE: path, ATOLL_KEY: "atoll_other" });
+  context.after(() => {
+    delete process.env.ATOLL_KEY_FILE;
+    delete process.env.ATOLL_KEY;
+    rmSync(path, { force: true });
+  });
+  assert.throws(() => new AtollClient(), /failed to read ATOLL_KEY_FILE.*ENOENT/);
+
+  writeFileSync(path, "atoll_file\n");
+  proxy.faults.push(reject(401, "unauthenticated"));
+  await assert.rejects(new AtollClient({ url: proxy.url }).listAliases(), AccessError);
+  assert.equal(proxy.requests[0]?.headers["authorization"], "Bearer atoll_file");
+});
+
+test("a write to an untrusted server is known to have had no effect", async () => {
+  const cause = { code: "UNABLE_TO_VERIFY_LEAF_SIGNATURE", message: "unable to verify" };
+  const fetch = () => Promise.reject(new TypeError("fetch failed", { cause }));
+
+  const write = new AtollClient({ fetch, retries: 0 }).collection("a").delete("ada", "a");
+  await assert.rejects(write, { name: "UnavailableError", message: /set NODE_EXTRA_CA_CERTS/ });
 });
 
 test("invalid client options are rejected at once", () => {

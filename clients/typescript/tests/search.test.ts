@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { field, InvalidRequestError } from "../src/index.ts";
+import { field } from "../src/index.ts";
 import { client, keysOf, notes, problem, startProxy, uniqueName } from "./support.ts";
 
 interface Note {
@@ -54,7 +54,7 @@ test("a search needs exactly one scope", async () => {
   assert.equal((await typed.search({ vector, k: 1, allNamespaces: true })).hits.length, 1);
 
   // @ts-expect-error
-  await assert.rejects(typed.search({ vector }), InvalidRequestError);
+  await assert.rejects(typed.search({ vector }), /the search has no scope/);
   // @ts-expect-error
   await assert.rejects(typed.search({ vector, namespace, namespaces: ["b"] }), TypeError);
   // @ts-expect-error

@@ -13,6 +13,7 @@ const FORWARDED_RESPONSE_HEADERS = ["Content-Type", "Location", "Retry-After", "
 // The developer's own settings must not affect the tests.
 delete process.env.ATOLL_URL;
 delete process.env.ATOLL_KEY;
+delete process.env.ATOLL_KEY_FILE;
 
 export const url: string = process.env.ATOLL_TEST_URL ?? assert.fail("run the tests with ./check");
 export const client = new AtollClient({ url });
