@@ -13,7 +13,7 @@ use crate::control::readiness::Readiness;
 use crate::control::rebalance::{PlanRunner, RebalanceScheduler, Rebalancer};
 use crate::control::reconcile::CollectionReconciler;
 use crate::control::recovery::CatalogMonitor;
-use crate::control::{failover, maintainer, moves};
+use crate::control::{failover, liveness, maintainer, moves};
 use crate::embedding::Embedders;
 use crate::http::routes::hosts::HostAdmitter;
 use crate::http::{self, Admission, AppComponents, AppState, HttpListener, OriginPolicy, ServeTimeouts};
@@ -235,7 +235,8 @@ async fn serve_until(
     let (close_internal, closed) = oneshot::channel::<()>();
     let health_source = Arc::clone(&readiness);
     let health = move |_: &CatalogNode| health_source.peer_health();
-    let internal_router = http::routes::internal::router(node.clone(), credentials.cluster.clone(), health);
+    let internal_router = http::routes::internal::router(node.clone(), credentials.cluster.clone(), health)
+        .merge(http::routes::internal::history_router(metrics.requests.clone(), credentials.cluster.clone()));
     let internal_timeouts = ServeTimeouts { headers: header_timeout, drain: Duration::from_secs(1) };
     let internal =
         tokio::spawn(http::serve(internal, internal_router, async { drop(closed.await) }, internal_timeouts));
@@ -263,6 +264,7 @@ async fn serve_until(
     let app = build_app(&config, &credentials, parts);
 
     let scheduler = RebalanceScheduler::start(node.clone(), is_maintainer.clone(), app.rebalancer.clone());
+    let liveness_task = liveness::start(node.clone(), status_cache.clone(), app.findings.clone());
     let downtime_monitor = DowntimeMonitor::start(node.clone(), status_cache, app.metrics.clone());
     let copy_repair = app.writer.references().start_copy_repair(is_maintainer);
 
@@ -283,7 +285,7 @@ async fn serve_until(
     let (result, ()) = tokio::join!(shutdown, serving);
 
     drop((reconciler, plan_runner, scheduler, move_drivers, failover_drivers, downtime_monitor, copy_repair));
-    drop(catalog_monitor);
+    drop((catalog_monitor, liveness_task));
     pool_sync.abort();
     catch_up_task.abort();
     membership_task.abort();

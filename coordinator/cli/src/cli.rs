@@ -23,7 +23,7 @@ const HELP_GROUPS: &[HelpGroup] = &[
     HelpGroup { heading: "Write, read and search", commands: &["put", "get", "search", "sql"] },
     HelpGroup { heading: "Organize entries", commands: &["collection", "alias", "namespace"] },
     HelpGroup { heading: "Import, export and back up", commands: &["import", "export", "backup", "restore"] },
-    HelpGroup { heading: "Monitor", commands: &["status", "doctor", "recall"] },
+    HelpGroup { heading: "Monitor", commands: &["status", "doctor", "events", "recall"] },
     HelpGroup { heading: "Set up hosts", commands: &["init", "token", "join"] },
     HelpGroup { heading: "Run a cluster", commands: &["serve", "config", "coordinator", "worker", "group", "key"] },
     HelpGroup { heading: "Move shards", commands: &["shard", "move", "rebalance"] },
@@ -153,6 +153,13 @@ pub(crate) enum Command {
     ///
     /// Exits with status 1 if there is any warning or error.
     Doctor,
+    /// List recent failovers, outages, moves and other changes of the cluster.
+    ///
+    /// The cluster retains the last 50 events of each kind, across restarts. Times are in UTC, and the
+    /// newest event is printed last.
+    ///
+    /// Example: `atoll events --kind failover`
+    Events(admin::events::EventsArgs),
     /// Print the HTTP API's OpenAPI document, without contacting a cluster.
     Openapi,
     /// Print a shell completion script.
@@ -221,6 +228,7 @@ impl Command {
             }
             Self::Rebalance(command) => with_client(connection, async move |client| command.run(client, output).await),
             Self::Doctor => with_client(connection, async move |client| admin::doctor::run(client, output).await),
+            Self::Events(args) => with_client(connection, async move |client| args.run(client, output).await),
             Self::Openapi => Box::pin(async move { server::print_openapi(output) }),
             Self::Completions { shell } => Box::pin(async move { output.print_line(completion_script(shell)) }),
         }

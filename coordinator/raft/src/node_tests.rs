@@ -346,7 +346,7 @@ async fn new_leader_rejects_proposals_before_quorum_ack() {
 async fn forwarded_command_with_newer_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), 1, Vote::new(1, 1), vec![BTreeSet::from([1])], "http://127.0.0.1:1").await;
-    let envelope = CommandEnvelope { format: FORMAT + 1, timeline: None, command: CatalogCommand::CatchUp };
+    let envelope = CommandEnvelope { format: FORMAT + 1, ..CommandEnvelope::new(CatalogCommand::CatchUp) };
     let error = node.propose_forwarded(ForwardedCommand { envelope, timeout_ms: 1_000 }).await.unwrap_err();
     assert!(matches!(error, ProposeError::Rejected(_)), "{error:?}");
 }

@@ -9,7 +9,7 @@ use atoll_proto::api::problem::{Problem, ProblemCode};
 use openraft::error::ClientWriteError;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// Internal endpoint that takes a `POST` of [`ForwardedCommand`] and returns [`CommittedCommand`].
@@ -273,6 +273,7 @@ async fn propose_local(node: &CatalogNode, mut envelope: CommandEnvelope, deadli
     debug_assert!(envelope.format <= FORMAT, "a newer command in the log would abort this process");
 
     envelope.timeline = Some(node.shared().timeline);
+    envelope.unix_ms = Some(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64);
 
     let Ok(receiver) = node.raft().client_write_ff(envelope).await else { return AttemptOutcome::Unknown };
 

@@ -73,6 +73,7 @@ fn entry(rows: u64, stats_age_seconds: Option<u64>, postgres_up: bool) -> AgentS
         visible_lsn: postgres_up.then_some(Lsn(rows)),
         member: None,
         disk: None,
+        memory_bytes: None,
         archive: None,
     };
     AgentStatusEntry {

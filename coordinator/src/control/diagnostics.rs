@@ -289,6 +289,7 @@ impl Diagnostics {
             name: worker.name.to_string(),
             group: group.name.to_string(),
             is_standby,
+            is_lost_primary: catalog.events.lost_primaries.contains(&id),
             up: self.status_cache.is_up(id),
             pgvector: server_info.pgvector.clone(),
             config_problem,

@@ -3,6 +3,7 @@
 pub mod archive;
 pub mod diagnostics;
 pub mod failover;
+pub mod liveness;
 pub mod maintainer;
 pub mod moves;
 pub mod readiness;

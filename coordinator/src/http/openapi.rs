@@ -3,7 +3,7 @@
 //! for browsers are routed elsewhere and left undocumented.
 
 use super::routes::admin::{
-    archive, cluster, credentials, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy,
+    activity, archive, cluster, credentials, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy,
     rebalance_run, replicas, reshard, sql,
 };
 use super::routes::data::{aliases, backup, collections, entries, import_export, namespaces, recall, search};
@@ -67,6 +67,8 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(failover::accept_loss))
         .routes(routes!(cluster::shards))
         .routes(routes!(cluster::findings))
+        .routes(routes!(activity::events))
+        .routes(routes!(activity::traffic))
         .routes(routes!(moves::list, moves::start))
         .routes(routes!(moves::show))
         .routes(routes!(moves::cancel))

@@ -3,8 +3,11 @@
 
 mod namespaces;
 mod process;
+mod requests;
 
-pub use namespaces::{NamespaceTraffic, Operation, RequestTimer};
+pub use atoll_core::routing::request_history::Operation;
+pub use namespaces::{NamespaceTraffic, RequestTimer};
+pub use requests::RecentRequests;
 
 use atoll_common::logging::EnvFilter;
 use atoll_proto::{ShardId, error_chain};
@@ -81,6 +84,8 @@ pub struct Metrics {
     /// Serializes scrapes. Hold it from resetting the gauges until [`Metrics::render`] returns, or
     /// a concurrent scrape could miss the series that were reset.
     pub scrape_lock: Arc<Mutex<()>>,
+    /// The last minutes' requests, which are reported by the API and not to Prometheus.
+    pub requests: RecentRequests,
     /// [`names::SEARCH_SECONDS`] by `scope`.
     pub search_seconds: HistogramVec,
     /// [`names::SEARCH_RESULTS`] by `scope`.
@@ -310,6 +315,7 @@ impl Metrics {
             cpu_seconds: real_counter(names::CPU_SECONDS, "User and system CPU time."),
             resident_bytes: plain_gauge(names::RESIDENT_BYTES, "Resident memory size in bytes."),
             open_fds: plain_gauge(names::OPEN_FDS, "Number of open file descriptors."),
+            requests: RecentRequests::default(),
             scrape_lock: Arc::default(),
             registry,
         }

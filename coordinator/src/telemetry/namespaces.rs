@@ -1,29 +1,12 @@
 //! Counts the requests of each namespace, and records the latency of the busy ones.
 
 use super::{HistogramVec, retain_series};
+use atoll_core::routing::request_history::Operation;
 use atoll_core::routing::traffic::{BusyNamespaces, RequestCounter};
 use atoll_proto::Namespace;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::time::Instant;
-
-/// The kind of a timed request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
-    Search,
-    Read,
-    Write,
-}
-
-impl Operation {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Search => "search",
-            Self::Read => "read",
-            Self::Write => "write",
-        }
-    }
-}
 
 /// The requests that name exactly one namespace. Clones share all state.
 #[derive(Clone)]

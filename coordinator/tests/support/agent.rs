@@ -88,6 +88,7 @@ async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<Age
         moves: Vec::new(),
         member: None,
         disk: None,
+        memory_bytes: None,
         archive: None,
     })
 }

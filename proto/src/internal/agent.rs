@@ -331,6 +331,9 @@ pub struct AgentStatus {
     /// count as free. `None` for an external server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskSpace>,
+    /// The worker's share of its machine's memory. `None` if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
     /// The state of the WAL archive, which only the active primary fills in. `None` if the agent has
     /// no `[archive]` section.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -338,6 +341,13 @@ pub struct AgentStatus {
 }
 
 impl AgentStatus {
+    /// Returns the size of the served tables' vector and text indexes.
+    pub fn index_bytes(&self) -> u64 {
+        let in_agent = self.quantized_indexes.iter().chain(&self.text_indexes).map(|index| index.bytes);
+        let in_postgres = self.tables.iter().map(|table| table.vector_index_bytes);
+        in_agent.chain(in_postgres).sum()
+    }
+
     /// Returns the agent's latest acknowledgement, whether it is partial or not.
     pub fn latest_ack(&self) -> Option<DesiredStateAck> {
         let complete = |catalog_version| DesiredStateAck { catalog_version, blocked: Vec::new() };

@@ -120,6 +120,8 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("post", "/v1/admin/coordinators", Admin, No, no_body),
     op("delete", "/v1/admin/coordinators/{id}", Admin, No, no_body),
     op("get", "/v1/admin/workers", Admin, No, no_body),
+    op("get", "/v1/admin/events", Admin, No, no_body),
+    op("get", "/v1/admin/traffic", Admin, No, no_body),
     op("get", "/v1/admin/groups", Admin, No, no_body),
     op("post", "/v1/admin/groups/{group}/drain", Admin, No, no_body),
     op("post", "/v1/admin/groups/{group}/activate", Admin, No, no_body),

@@ -4,7 +4,7 @@
 //! down. Only the disk space is read on demand, from the operating system.
 
 use crate::config::AgentConfig;
-use crate::config::machine::disk_space;
+use crate::config::machine::{MachineResources, disk_space};
 use crate::config::secret::random_hex;
 use crate::state::issues::{IssueLog, IssueSource};
 use crate::state::server_info::ServerInfo;
@@ -27,6 +27,8 @@ const BURST_WAL_BYTES: u64 = 256 * 1024;
 
 /// A random ID that distinguishes this agent process from all others.
 static INSTANCE_ID: LazyLock<String> = LazyLock::new(random_hex::<16>);
+
+static MACHINE: LazyLock<MachineResources> = LazyLock::new(MachineResources::detect);
 
 /// Identifies a collection's table. The shard is `None` for a reference (unsharded) collection.
 pub type TableKey = (Option<ShardId>, CollectionName);
@@ -174,6 +176,7 @@ impl StatusStore {
             visible_lsn: observed.visible_lsn,
             moves: observed.moves.values().cloned().collect(),
             disk,
+            memory_bytes: MACHINE.shared_by(config.postgres.servers_on_machine).memory_bytes,
             // The caller fills in these, and the fields of the search indexes above.
             archive: None,
             member: None,

@@ -1,7 +1,7 @@
 //! The commands stored in the Raft log, and the outcomes of applying them.
 
 use super::restore::deserialize_buffered_catalog;
-use super::{ApiKey, Catalog, CommandRejection, RestorePlan, RestoredClusterSettings};
+use super::{ApiKey, Catalog, CommandRejection, Liveness, RestorePlan, RestoredClusterSettings};
 use crate::failover::ReplicationChange;
 use crate::moves::{CleanupItem, PhaseResult};
 use crate::rebalance::{RequestedRunState, ShardMove};
@@ -31,12 +31,15 @@ pub struct CommandEnvelope {
     /// The timeline of the leader that appended the command. `None` until the command reaches a leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeline: Option<TimelineId>,
+    /// The time on that leader's clock, which dates the command's events. `None` like `timeline`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unix_ms: Option<i64>,
     pub command: CatalogCommand,
 }
 
 impl CommandEnvelope {
     pub fn new(command: CatalogCommand) -> Self {
-        Self { format: command.format(), timeline: None, command }
+        Self { format: command.format(), timeline: None, unix_ms: None, command }
     }
 }
 
@@ -217,6 +220,8 @@ pub enum CatalogCommand {
     RecordWal { group: GroupId, report: WalReport },
     /// Forgets a group's recorded losses. No-op if it has none.
     AcknowledgeLoss { group: GroupId },
+    /// Records the leader and the members that are down. Only events depend on it.
+    RecordLiveness { liveness: Liveness },
     /// Sets the policy for automatic rebalancing.
     SetRebalancePolicy {
         policy: RebalancePolicy,

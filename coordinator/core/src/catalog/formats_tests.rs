@@ -210,8 +210,16 @@ fn build_sample_log() -> LogBuilder {
         expected,
         settings,
     }));
-    // This must come last, because versions differ from log indexes afterwards.
+    // No command with a version may follow, because versions differ from log indexes afterwards.
     builder.push(CatalogCommand::SkipVersions { past: CatalogVersion(1_000) });
+    let liveness = Liveness {
+        leader: Some(CoordinatorId(1)),
+        down_coordinators: [CoordinatorId(7)].into(),
+        down_workers: [WorkerId(4)].into(),
+    };
+    let record = CommandEnvelope::new(CatalogCommand::RecordLiveness { liveness: liveness.clone() });
+    builder.log.push(CommandEnvelope { unix_ms: Some(8), ..record });
+    builder.catalog.events.liveness = liveness;
     builder
 }
 

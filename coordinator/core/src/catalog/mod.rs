@@ -8,6 +8,7 @@ mod api_key;
 mod apply;
 mod backup;
 mod command;
+mod events;
 mod layout;
 mod losses;
 mod members;
@@ -25,6 +26,7 @@ mod vectorchord;
 pub use api_key::{ApiKey, KeyDigest};
 pub use apply::RegistrationEffect;
 pub use command::{CatalogCommand, CommandEnvelope, CommandOutcome, ReshardRequest, ScheduledPlan};
+pub use events::{EventLog, Liveness, OutageTracker};
 pub use layout::{ReshardedShard, ShardLayout};
 pub use losses::{LossCause, WalHistory, WriteLoss};
 pub use members::{Coordinator, Group, RemovedGroup, RemovedWorker, Worker};
@@ -62,8 +64,8 @@ pub struct Catalog {
     /// The [`FORMAT`] of the binary that created this catalog. Commands do not update it.
     pub format: u32,
     /// The version of the last change, or 0 before the first. Recording restore nonces (which
-    /// detect restored data directories) or WAL positions, and renewing a reference copy's stale
-    /// mark, do not advance it.
+    /// detect restored data directories), WAL positions or liveness, and renewing a reference copy's
+    /// stale mark, do not advance it.
     pub version: CatalogVersion,
     /// The number of versions skipped by [`CatalogCommand::SkipVersions`] and by a restore.
     pub version_offset: u64,
@@ -107,6 +109,9 @@ pub struct Catalog {
     /// The read-only SQL logins. An expired one stays until the next login is created.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sql_logins: BTreeMap<SqlLoginName, SqlLogin>,
+    /// The recent events, for operators.
+    #[serde(default, skip_serializing_if = "EventLog::is_empty")]
+    pub events: EventLog,
 }
 
 /// The parameters that are fixed when the cluster is initialized.
@@ -185,6 +190,7 @@ impl Default for Catalog {
             wal_histories: BTreeMap::new(),
             losses: Vec::new(),
             sql_logins: BTreeMap::new(),
+            events: EventLog::default(),
         }
     }
 }

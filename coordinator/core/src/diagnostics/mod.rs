@@ -306,7 +306,9 @@ fn check_worker(worker: &WorkerHealth, findings: &mut Vec<Finding>) {
     let subject = || format!("worker {name}");
 
     if !up {
-        let (severity, impact) = if *is_standby {
+        let (severity, impact) = if *is_standby && worker.is_lost_primary {
+            (Severity::Warning, "it was the primary until a failover, and rejoins as a standby when it is started")
+        } else if *is_standby {
             (Severity::Warning, "it is a standby, and the group's other workers keep running")
         } else {
             (Severity::Error, "its shards are unavailable, unless only the agent is down")

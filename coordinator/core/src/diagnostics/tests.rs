@@ -11,6 +11,7 @@ fn worker(name: &str) -> WorkerHealth {
         name: name.to_owned(),
         group: "g".to_owned(),
         is_standby: false,
+        is_lost_primary: false,
         up: true,
         pgvector: "0.8.5".to_owned(),
         config_problem: None,
@@ -168,4 +169,16 @@ fn coordinator_with_a_stalled_catalog_claims_no_lost_primary() {
         ClusterHealth { is_behind_workers: true, replicated_groups: vec![GroupHealth::default()], ..healthy() };
 
     assert!(diagnose(&cluster)[0].detail.contains("cannot tell"));
+}
+
+#[test]
+fn replaced_primary_is_not_called_a_standby_while_it_is_down() {
+    let detail = |is_lost_primary| {
+        let mut findings = Vec::new();
+        check_worker(&WorkerHealth { up: false, is_standby: true, is_lost_primary, ..worker("w") }, &mut findings);
+        findings.remove(0).detail
+    };
+
+    assert!(detail(true).contains("it was the primary until a failover"));
+    assert!(detail(false).contains("it is a standby"));
 }

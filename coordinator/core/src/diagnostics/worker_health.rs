@@ -12,6 +12,8 @@ pub struct WorkerHealth {
     pub name: String,
     pub group: String,
     pub is_standby: bool,
+    /// Whether the worker was the primary until a failover, and has not recovered since.
+    pub is_lost_primary: bool,
     /// Whether both the agent and PostgreSQL respond.
     pub up: bool,
     /// The installed pgvector version.

@@ -9,6 +9,7 @@ pub mod disk_reserve;
 pub mod grants;
 pub mod outcome_record;
 pub mod replicas;
+pub mod request_history;
 pub mod retry;
 mod table;
 pub mod traffic;

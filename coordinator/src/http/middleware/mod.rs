@@ -16,6 +16,7 @@ use super::problem::{ApiError, ApiResult, problem_for_status};
 use super::response_body::problem_response;
 use super::state::AppState;
 use crate::auth::{ApiCaller, AuthError, authorize, check_anonymous_access};
+use crate::telemetry::Operation;
 use crate::traces::ServerSpan;
 use atoll_core::consistency::SessionToken;
 use atoll_core::fairness::Claimant;
@@ -44,9 +45,10 @@ const MAX_REQUEST_ID_BYTES: usize = 128;
 const KEY_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The paths that `atoll status`, `atoll doctor` and the list commands read. None returns entries.
-const INSPECTION_PATHS: [&str; 8] = [
+const INSPECTION_PATHS: [&str; 9] = [
     "/v1/admin/builds",
     "/v1/admin/cluster",
+    "/v1/admin/events",
     "/v1/admin/findings",
     "/v1/admin/groups",
     "/v1/admin/moves",
@@ -123,11 +125,26 @@ pub(super) async fn handle_public(State(app): State<AppState>, request: Request,
     server_span.finish(status, problem_code);
     app.metrics.http_requests.with_label_values(&[label, route, status.as_str()]).inc();
     app.metrics.http_seconds.with_label_values(&[label, route]).observe(started.elapsed().as_secs_f64());
+    if let Some(operation) = entry_operation(route, access) {
+        app.metrics.requests.record(operation, status.as_u16(), started.elapsed());
+    }
     tracing::debug!(
         parent: &span, status = status.as_u16(), ms = started.elapsed().as_secs_f64() * 1e3, "request finished"
     );
 
     response
+}
+
+/// Classifies a request for the traffic report. Returns `None` unless it searches, reads or writes entries.
+fn entry_operation(route: &str, access: Option<KeyAccess>) -> Option<Operation> {
+    let resource = route.strip_prefix("/v1/collections/{c}/")?;
+
+    match access? {
+        KeyAccess::Read if resource.starts_with("search") => Some(Operation::Search),
+        KeyAccess::Read => (resource != "recall").then_some(Operation::Read),
+        KeyAccess::Write => Some(Operation::Write),
+        KeyAccess::Admin => None,
+    }
 }
 
 /// Returns the request's IDs to the client, and adds the challenge to a 401 response.

@@ -2,6 +2,7 @@
 //! registration, relaying the leader's commands to agents that it cannot reach, and the
 //! recovery of an admin key or the catalog. Every route requires the cluster secret.
 
+use super::admin::activity::REQUEST_HISTORY_PATH;
 use super::admin::keys;
 use crate::agents::AgentClient;
 use crate::agents::relay::{self, RELAY_PATH};
@@ -11,6 +12,7 @@ use crate::control::recovery::{self, RecoverCatalogError};
 use crate::control::wal_positions;
 use crate::http::middleware::{audit, handle_internal};
 use crate::http::problem::{ApiError, ApiResult, rejection_problem};
+use crate::telemetry::RecentRequests;
 use atoll_common::ClusterSecret;
 use atoll_common::http::client::{FORWARDED_HEADER, MAX_BODY_BYTES};
 use atoll_core::catalog::{Catalog, CatalogCommand, CommandOutcome, CommandRejection, RegistrationEffect};
@@ -79,6 +81,16 @@ pub fn router(
         .layer(from_fn_with_state(secret, require_secret))
         .layer(from_fn(handle_internal))
         .with_state(node)
+}
+
+/// Builds the internal route from which other coordinators read this one's recent requests.
+pub fn history_router(requests: RecentRequests, secret: ClusterSecret) -> Router {
+    let history = move || std::future::ready(json_response(to_json(&requests.snapshot())));
+
+    Router::new()
+        .route(REQUEST_HISTORY_PATH, get(history))
+        .route_layer(from_fn_with_state(secret, require_secret))
+        .route_layer(from_fn(handle_internal))
 }
 
 /// Builds the router of the internal API until the catalog is available.

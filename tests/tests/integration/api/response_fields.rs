@@ -212,7 +212,7 @@ async fn check_namespaces_and_deletes(client: &TestClient, documented: &Document
 }
 
 async fn check_admin_endpoints(client: &TestClient, documented: &DocumentedResponses) {
-    for resource in ["cluster", "workers", "groups", "shards", "findings", "builds"] {
+    for resource in ["cluster", "workers", "groups", "shards", "findings", "builds", "events", "traffic"] {
         documented.assert_contains(resource, &client.get(&format!("/v1/admin/{resource}")).await.expect(200).json());
     }
     documented.assert_contains("version", &client.get("/version").await.expect(200).json());

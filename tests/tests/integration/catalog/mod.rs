@@ -3,6 +3,7 @@
 mod coordinator_address;
 mod coordinator_disk_full;
 mod coordinator_membership;
+mod events_and_traffic;
 mod interrupted_collection_creation;
 mod last_copy;
 mod leader_loss;

@@ -74,6 +74,7 @@ async fn primary_loss_fails_over_without_losing_writes() {
         }
         assert_ne!(standbys::primary(&client, "g1").await, primary);
         assert_no_lost_writes(&client, "c", &acknowledged).await;
+        assert_failover_is_reported(&client, &primary).await;
         cluster.start_member(&old_primary.name);
         wait_until_healthy(&client).await;
         assert_ne!(standbys::primary(&client, "g1").await, old_primary.name);
@@ -83,6 +84,23 @@ async fn primary_loss_fails_over_without_losing_writes() {
     assert_ne!(primaries[0], primaries[1]);
     println!("{} acknowledged writes survived two failovers", acknowledged.len());
     cluster.finish(&[&PRIMARY_LOSS_LOGS[..], &WORKER_LOSS_LOGS].concat()).await;
+}
+
+/// Asserts that the events and the findings name the lost primary, whose size is unknown.
+async fn assert_failover_is_reported(client: &TestClient, lost: &str) {
+    let new = standbys::primary(client, "g1").await;
+    let events = client.get("/v1/admin/events?kind=failover&limit=2").await.expect(200).json();
+    assert_eq!(events["events"][0]["detail"], format!("{new} replaced {lost} as the primary of group g1"));
+    assert_eq!(events["events"][1]["detail"], format!("group g1 lost its primary {lost}, and a failover started"));
+
+    let findings = client.get("/v1/admin/findings").await.expect(200).text();
+    assert!(findings.contains(&format!("worker {lost} of group g1 is down: it was the primary")), "{findings}");
+
+    let workers = client.get("/v1/admin/workers").await.expect(200).json();
+    for worker in workers["workers"].as_array().unwrap().iter().filter(|worker| worker["role"] == "standby") {
+        assert!(worker["bytes"].is_null() && worker["index_bytes"].is_null(), "{worker}");
+        assert_eq!(worker["disk_free_bytes"].is_null(), worker["worker"] == lost, "{worker}");
+    }
 }
 
 fn key(round: u64, writer: u64, number: u64) -> String {

@@ -183,11 +183,15 @@ pub(super) fn workers_table(workers: &[WorkerInfo]) -> String {
             yes_no(worker.up),
             worker.postgres.clone(),
             worker.pgvector.clone(),
-            format_bytes(worker.bytes),
+            or_dash(worker.bytes.map(format_bytes)),
+            or_dash(worker.disk_free_bytes.map(format_bytes)),
         ]
     });
 
-    format_table(&["WORKER", "GROUP", "ROLE", "HOST", "MODE", "UP", "POSTGRESQL", "PGVECTOR", "SIZE>"], rows)
+    format_table(
+        &["WORKER", "GROUP", "ROLE", "HOST", "MODE", "UP", "POSTGRESQL", "PGVECTOR", "SIZE>", "FREE DISK>"],
+        rows,
+    )
 }
 
 pub(super) fn coordinators_table(cluster: &ClusterInfo) -> String {

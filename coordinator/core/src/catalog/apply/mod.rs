@@ -12,6 +12,7 @@ mod replication;
 mod reshard;
 mod schedule;
 
+use super::events::Baseline;
 use super::{
     Catalog, CatalogCommand, ClusterParameters, Collection, CommandEnvelope, CommandOutcome, CommandRejection,
     Coordinator, Group, Placement, RestoredGroup, Worker,
@@ -42,10 +43,12 @@ pub enum RegistrationEffect {
 }
 
 impl Catalog {
-    /// Like [`Self::apply`], but also records a change in [`Self::history`].
+    /// Like [`Self::apply`], but also records a change in [`Self::history`] and [`Self::events`].
     pub fn apply_entry(&mut self, index: u64, entry: CommandEnvelope) -> CommandOutcome {
         let previous_version = self.version;
         let timeline = entry.timeline.filter(|_| !entry.command.concerns_only_coordinators());
+        let entry_version = self.version_at(index);
+        let baseline = entry.unix_ms.map(|unix_ms| Baseline::capture(self, &entry.command, unix_ms));
 
         let outcome = self.apply(index, entry.command);
         debug_assert!(self.version >= previous_version, "the catalog version never decreases");
@@ -55,6 +58,12 @@ impl Catalog {
         {
             self.history.record(CatalogPosition { timeline, version: self.version });
         }
+        if let Some(baseline) = baseline
+            && outcome.is_change(entry_version)
+        {
+            baseline.record_changes(self);
+        }
+
         outcome
     }
 
@@ -65,11 +74,12 @@ impl Catalog {
     pub fn apply(&mut self, index: u64, command: CatalogCommand) -> CommandOutcome {
         let version = self.version_at(index);
         // Restore nonces and WAL positions, which detect restored data directories, are recorded
-        // periodically and affect nothing that depends on the version.
+        // periodically and affect nothing that depends on the version. Neither does liveness.
         let keeps_version = matches!(
             command,
             CatalogCommand::ChangeGroup { change: ReplicationChange::RecordNonces { .. }, .. }
                 | CatalogCommand::RecordWal { .. }
+                | CatalogCommand::RecordLiveness { .. }
         );
         let loss_count = self.losses.len();
 
@@ -152,6 +162,7 @@ impl Catalog {
             }
             CatalogCommand::RecordWal { group, report } => self.record_wal(group, &report),
             CatalogCommand::AcknowledgeLoss { group } => self.acknowledge_losses(group),
+            CatalogCommand::RecordLiveness { liveness } => self.record_liveness(liveness),
             CatalogCommand::SetRebalancePolicy { policy, now_s } => self.set_rebalance_policy(policy, now_s),
             CatalogCommand::FireSchedule { due_s, now_s, plan } => self.fire_schedule(version, due_s, now_s, plan),
             CatalogCommand::RewindSchedule { now_s } => self.rewind_schedule(now_s),

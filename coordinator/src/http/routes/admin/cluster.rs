@@ -73,15 +73,24 @@ pub(crate) async fn workers(State(app): State<AppState>) -> ApiResult<Json<Worke
         // Prefer the agent's latest status, which is newer than its registration.
         let server_info =
             status.as_ref().and_then(|status| status.server_info.clone()).unwrap_or_else(|| worker.server_info.clone());
+        let is_up = app.status_cache.is_up(*id);
+        let disk = status.as_ref().and_then(|status| status.disk);
+        // Only a primary measures its data. A standby's values are 0, or date from its time as a primary.
+        let measured = status.as_ref().filter(|status| *id == group.primary && status.stats_age_seconds.is_some());
+
         workers.push(WorkerInfo {
             worker: worker.name.to_string(),
             group: group.name.to_string(),
             role: role_name(*id == group.primary),
             mode: worker.mode,
-            up: app.status_cache.is_up(*id),
+            up: is_up,
             postgres: server_info.version,
             pgvector: server_info.pgvector,
-            bytes: status.map_or(0, |status| status.bytes),
+            bytes: measured.map(|status| status.bytes),
+            disk_bytes: disk.map(|disk| disk.bytes),
+            disk_free_bytes: disk.filter(|_| app.status_cache.is_responsive(*id)).map(|disk| disk.free_bytes),
+            index_bytes: measured.filter(|_| is_up).map(|status| status.index_bytes()),
+            memory_bytes: status.as_ref().and_then(|status| status.memory_bytes),
             location: worker.location.clone(),
             archives: worker.archives,
         });

@@ -1,5 +1,6 @@
 //! Handlers of the cluster administration API.
 
+pub(crate) mod activity;
 pub(crate) mod archive;
 pub(crate) mod cluster;
 pub(crate) mod credentials;

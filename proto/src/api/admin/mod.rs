@@ -1,5 +1,8 @@
 //! Request and response types of the cluster administration and health endpoints.
 
+pub mod events;
+pub mod traffic;
+
 use crate::api::index_build::HnswBuild;
 use crate::{CatalogVersion, CoordinatorId, Generation, Namespace, ShardId};
 use serde::{Deserialize, Serialize};
@@ -84,8 +87,21 @@ pub struct WorkerInfo {
     pub postgres: String,
     /// The pgvector version.
     pub pgvector: String,
-    /// The size of the worker's database, in bytes.
-    pub bytes: u64,
+    /// The size of the worker's database, in bytes. Null for a standby, and until it has been measured.
+    pub bytes: Option<u64>,
+    /// The size of the data directory's file system. Null for an external server.
+    #[serde(default)]
+    pub disk_bytes: Option<u64>,
+    /// The free space on that file system. Null for an external server, and while the agent is down.
+    #[serde(default)]
+    pub disk_free_bytes: Option<u64>,
+    /// The size of the worker's vector and text indexes. Null for a standby, and while the worker is down.
+    #[serde(default)]
+    pub index_bytes: Option<u64>,
+    /// The worker's share of its machine's memory, after cgroup limits. Searches read from disk if the
+    /// indexes in use exceed it. Null if unknown.
+    #[serde(default)]
+    pub memory_bytes: Option<u64>,
     #[serde(default)]
     pub location: WorkerLocation,
     /// Whether the worker archives WAL whenever it is the primary.
