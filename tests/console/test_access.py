@@ -34,6 +34,8 @@ def test_read_only_key_browses_but_cannot_edit(console, cluster):
     page.get_by_role("link", name="Browse data").click()
     page.get_by_role("link", name="memory_entries").click()
     console.card("Entries").get_by_role("table").get_by_role("button").first.click()
+    for name in ["New entry", "Import a file", "Drop"]:
+        expect(page.locator("button").filter(has_text=name)).to_have_count(0)
     expect(page.get_by_role("dialog").get_by_label("Value")).not_to_be_editable()
     expect(console.button("Save")).to_have_count(0)
     expect(console.button("Delete")).to_have_count(0)

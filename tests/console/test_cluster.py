@@ -1,4 +1,6 @@
-"""The Cluster and Rebalance pages."""
+"""The Cluster, Events and Rebalance pages."""
+
+import re
 
 from cluster import FIRST_PORT, start_cluster, until
 from playwright.sync_api import expect
@@ -22,6 +24,34 @@ def test_refresh_keeps_focus_and_recovers_from_an_outage(console, cluster):
 
     page.set_viewport_size({"width": 390, "height": 800})
     console.check("cluster-phone")
+
+
+def test_traffic_and_headroom_are_shown_when_the_page_opens(console, cluster):
+    path = "/v1/collections/notes"
+    for number in range(20):
+        cluster.call("PUT", f"{path}/namespaces/traffic/entries/{number}", {"vector": [1, number, 0]})
+        cluster.call("POST", f"{path}/search", {"vector": [1, number, 1], "namespaces": ["traffic"]})
+    cluster.call("GET", f"{path}/namespaces/traffic/entries/missing")
+
+    page = console.open(cluster, "cluster")
+    expect(console.card("Requests")).to_contain_text(re.compile(r"Search\d{2,}Read\d+Write\d{2,}"))
+    expect(console.card("Errors (429 and 5xx)")).to_contain_text("client error")
+    expect(console.card("Latency (99th percentile)")).to_contain_text(re.compile(r"Searchmedian [\d.]+ ms"))
+    expect(console.card("Requests").locator("path.search")).to_have_attribute("d", re.compile("^M"))
+    worker = console.card("Workers").get_by_role("row").filter(has_text="w1")
+    expect(worker).to_contain_text(re.compile(r"iB free of [\d.]+ .iB[\d.]+ .iB of [\d.]+ .iB"))
+    console.check("cluster-traffic")
+
+    def add_errors(route):
+        traffic = route.fetch().json()
+        traffic["write"]["total"] |= {"errors": 7}
+        traffic["write"]["intervals"][30] |= {"requests": 7, "errors": 7}
+        route.fulfill(json=traffic | {"unresponsive_coordinators": [5]})
+
+    page.route("**/v1/admin/traffic", add_errors)
+    expect(console.card("Traffic")).to_contain_text("No response from coordinator 5")
+    expect(console.card("Errors (429 and 5xx)").locator("path.write")).to_have_attribute("d", re.compile("M30"))
+    page.unroute_all(behavior="wait")
 
 
 def test_rebalance_is_previewed_paused_and_watched_to_its_end(console, cluster):
@@ -90,13 +120,15 @@ def test_split_is_watched_to_its_end_and_dedicated_shard_is_marked(console):
 
         cluster.call("POST", "/v1/admin/namespaces/tenant-1/isolate", {})
         expect(console.card("Moves").get_by_role("row").filter(has_text="Isolation of")).to_contain_text("Done")
-        expect(shard_map.locator(".dedicated:not(.incoming)")).to_contain_text("Shard 3, dedicated to tenant-1")
+        dedicated = shard_map.locator(".dedicated:not(.incoming)")
+        expect(dedicated).to_have_attribute("title", re.compile("Shard 3, dedicated to tenant-1"))
+        expect(console.card("Events")).to_contain_text("the isolation of namespace tenant-1")
         console.check("cluster-dedicated")
         page.close()
 
 
 def test_killed_primary_is_shown_as_down_and_replaced(console):
-    with start_cluster(FIRST_PORT + 10, "--workers 3 --replicas 3 --shards 2") as cluster:
+    with start_cluster(FIRST_PORT + 10, "--workers 3 --replicas 3 --shards 12") as cluster:
 
         def group():
             return cluster.call("GET", "/v1/admin/groups")["groups"][0]
@@ -108,10 +140,28 @@ def test_killed_primary_is_shown_as_down_and_replaced(console):
         workers = console.card("Workers").get_by_role("row")
         expect(workers.filter(has_text="Standby").first).to_contain_text("B ·")
 
+        for width in (390, 800, 1200, 1500, 1360):
+            page.set_viewport_size({"width": width, "height": 860})
+            labels = console.card("Shard map").locator(".shard p:visible")
+            assert labels.count() >= 12 or width == 390
+            assert labels.evaluate_all("labels => labels.filter((p) => p.scrollWidth > p.clientWidth).length") == 0
+
         primary = group()["primary"]
         cluster.kill_worker(primary)
         expect(workers.filter(has_text=primary)).to_contain_text("Down")
-        expect(console.card("Findings")).to_contain_text("worker-down")
-        expect(console.card("Events")).to_contain_text(f"replaced {primary} as the primary of g1")
+        until("the failover", lambda: group()["primary"] != primary and group()["phase"] == "steady")
+        page.reload()
+        expect(console.card("Findings")).to_contain_text("is down: it was the primary until a failover")
+        for standby in workers.filter(has_text="Standby").all():
+            expect(standby.get_by_role("cell").nth(6)).to_have_text("–")
+        expect(console.card("Events")).to_contain_text(f"replaced {primary} as the primary of group g1")
         console.check("cluster-failover")
+
+        console.card("Events").get_by_role("link", name="Show all").click()
+        events = console.card("Recent events").get_by_role("listitem")
+        expect(events.last).to_contain_text("the cluster was created")
+        console.check("events")
+        page.get_by_label("Kind").select_option("failover")
+        page.reload()
+        expect(events).to_have_text([re.compile(f"replaced {primary}"), re.compile(f"lost its primary {primary}")])
         page.close()

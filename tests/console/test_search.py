@@ -1,6 +1,7 @@
 """The Search page."""
 
 import os
+import re
 import subprocess
 import sys
 
@@ -42,6 +43,26 @@ def test_every_mode_searches_by_text(console, cluster, mode):
     console.button("Search").click()
     expect(console.card("Hits").get_by_role("listitem").first).to_contain_text("train at six")
     expect(console.card("Request")).to_contain_text(f'"mode":"{mode}"')
+
+
+def test_server_chooses_the_mode_and_hits_explain_their_rank(console, cluster):
+    long_value = "😀 filler words here. " * 40 + "The cat missed the trains." + " More filler words." * 40
+    values = {"long": long_value, "short": "tea at four", "other": "a cat and a train, and no tea"}
+    entries = [{"namespace": "ranks", "key": key, "value": value} for key, value in values.items()]
+    cluster.call("POST", "/v1/collections/embedded/entries", {"entries": entries})
+    page = console.open(cluster, "search?collection=notes&scope=namespace&in=ranks")
+    page.get_by_label("Query").fill("missed train")
+    page.get_by_role("combobox", name="Collection").select_option("embedded")
+
+    hit = console.card("Hits").get_by_role("listitem").first
+    expect(console.card("Hits")).to_contain_text("Hybrid search")
+    expect(page.get_by_label("Query")).to_have_value("missed train")
+    expect(console.card("Request")).not_to_contain_text('"mode"')
+    expect(hit.locator(".score")).to_have_text("1.000")
+    expect(hit).to_contain_text(re.compile(r"vector 0\.500 \+ keyword 0\.500Updated"))
+    expect(hit.locator("mark")).to_have_text(["missed", "trains"])
+    expect(console.card("Timeline")).to_contain_text("Embed query")
+    console.check("search-hybrid")
 
 
 @pytest.mark.parametrize("language", ["curl", "Python"])

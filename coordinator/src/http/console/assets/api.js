@@ -10,10 +10,11 @@ let sessionToken = null;
 
 export const apiKey = () => sessionStorage.getItem(KEY_ITEM);
 
-/** Stores the API key, or removes it if `key` is null. */
+/** Stores the API key, or removes it if `key` is null. Fires `keychange` on the window. */
 export function setApiKey(key) {
   if (key) sessionStorage.setItem(KEY_ITEM, key);
   else sessionStorage.removeItem(KEY_ITEM);
+  dispatchEvent(new Event('keychange'));
 }
 
 /** A failed request. `status` is 0 if there was no response. */
@@ -25,18 +26,23 @@ export class ApiError extends Error {
   }
 }
 
-/** Sends a request and returns its JSON. Status 401 also fires `unauthenticated` on the window. */
-export async function request(method, path, { body, etag, parse = parseJson } = {}) {
+/**
+ * Sends a request with a JSON `body` or the text `ndjson`, and returns its JSON. Status 401 also fires
+ * `unauthenticated` on the window.
+ */
+export async function request(method, path, { body, ndjson, etag, isNew, parse = parseJson } = {}) {
   const key = apiKey();
   const headers = {};
   if (key) headers.Authorization = `Bearer ${key}`;
   if (sessionToken) headers['X-Session-Token'] = sessionToken;
   if (etag) headers['If-Match'] = `"${etag}"`;
-  if (body) headers['Content-Type'] = 'application/json';
+  if (isNew) headers['If-None-Match'] = '*';
+  if (body || ndjson) headers['Content-Type'] = ndjson ? 'application/x-ndjson' : 'application/json';
   let response, text;
   try {
-    const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
-    response = await fetch(path, { method, headers, body: JSON.stringify(body), cache: 'no-store', signal });
+    // An import has no deadline, because it may wait for an embedder.
+    const signal = ndjson ? null : AbortSignal.timeout(REQUEST_TIMEOUT_MS);
+    response = await fetch(path, { method, headers, body: ndjson ?? JSON.stringify(body), cache: 'no-store', signal });
     text = await response.text();
   } catch {
     const detail = 'The coordinator did not respond. Check that it is running and reachable.';

@@ -1,39 +1,45 @@
-// The Cluster page: health, findings, the shard map, moves, workers and coordinators.
+// The Cluster page: health, findings, traffic, the shard map, moves, workers, events and coordinators.
 
 import { get, poll } from './api.js';
 import { fill, h, patch } from './dom.js';
+import { eventList } from './events.js';
 import { bytes, count, label, milliseconds, plural, total } from './format.js';
 import { incomingShards, isActive, jobDirection, jobTitle, moveProgress } from './moves.js';
 import { shardMap } from './shard-map.js';
-import { badge, card, empty, failure, href, loading, pageHeader, stat, table } from './ui.js';
+import { trafficCard } from './traffic.js';
+import { badge, card, empty, failure, href, loading, pageHeader, progress, stat, table } from './ui.js';
 
-const RESOURCES = ['cluster', 'groups', 'workers', 'shards', 'moves', 'findings'];
-const MAX_EVENTS = 8;
+const RESOURCES = ['cluster', 'groups', 'workers', 'shards', 'moves', 'findings', 'events?limit=6'];
 const MAX_FINISHED_MOVES = 5;
+/** The finding `disk-filling` uses the same threshold. */
+const MIN_FREE_DISK = 0.1;
 const SEVERITY_TONES = { error: 'bad', warning: 'warn', info: 'info' };
 
 export function clusterPage({ root, signal }) {
   const indicator = h('span');
   const content = h('div.stack', loading());
-  fill(root, pageHeader('Cluster', 'Health, data placement and replication.', indicator), content);
+  fill(root, pageHeader('Cluster', 'Health, traffic, data placement and replication.', indicator), content);
   let state = null;
-  let events = [];
 
   poll(signal, async () => {
     // One failing endpoint must not hide the others during an outage.
-    const results = await Promise.allSettled(RESOURCES.map((name) => get(`/v1/admin/${name}`)));
+    const results = await Promise.allSettled([
+      ...RESOURCES.map((name) => get(`/v1/admin/${name}`)),
+      get('/v1/admin/traffic').then((traffic) => ({ traffic })),
+    ]);
     const error = results.find(({ reason }) => reason)?.reason;
     const next = Object.assign({}, state, ...results.map(({ value }) => value));
-    if (state) events = [...changes(state, next), ...events].slice(0, MAX_EVENTS);
     if (next.coordinators && next.groups && next.shards) state = next;
     patch(indicator, error ? badge('warn', 'Out of date') : badge('good', 'Live'));
     patch(content, error && failure(error), state && [
       summary(state),
       state.findings?.length > 0 && findingsCard(state.findings),
+      state.traffic && trafficCard(state.traffic),
       mapCard(state),
       state.moves?.length > 0 && movesCard(state.moves),
       workersCard(state),
-      h('div.columns', { 'data-key': 'columns' }, coordinatorsCard(state), eventsCard(events)),
+      state.events && eventsCard(state.events),
+      coordinatorsCard(state),
     ]);
   });
 }
@@ -41,22 +47,6 @@ export function clusterPage({ root, signal }) {
 const byName = (a, b) => a.worker.localeCompare(b.worker, 'en', { numeric: true });
 const members = (state) =>
   state.groups.flatMap((group) => group.members.map((member) => ({ ...member, group })).sort(byName));
-
-/** Returns the events between two polls. The API has no event log. */
-function changes(before, after) {
-  const events = [];
-  const add = (tone, kind, text) => events.push({ tone, kind, text, at: new Date() });
-  for (const { group, primary } of after.groups) {
-    const old = before.groups.find((other) => other.group === group)?.primary;
-    if (old && primary && old !== primary) add('warn', 'Failover', `${primary} replaced ${old} as the primary of ${group}`);
-  }
-  const wasUp = new Map(members(before).map(({ worker, up }) => [worker, up]));
-  for (const { worker, up } of members(after)) {
-    if (wasUp.get(worker) !== up) add(up ? 'good' : 'bad', 'Worker', `${worker} is ${up ? 'up' : 'down'}`);
-  }
-  if (after.leader && before.leader !== after.leader) add('info', 'Election', `Coordinator ${after.leader} is the leader`);
-  return events;
-}
 
 function health(findings) {
   if (!findings) return stat('Status', 'Unknown', 'Failed to load the findings');
@@ -138,18 +128,37 @@ function replication({ worker, up, restored, group }) {
 
 const upBadge = ({ up }) => (up ? badge('good', 'Up') : badge('bad', 'Down'));
 
+/** Returns a bar for `used` of `limit`, with `text` below it. */
+function usage(name, used, limit, tone, text) {
+  return h(`div.usage.${tone}`, progress(name, used / limit), h('p.muted.small.nowrap', text));
+}
+
+function disk({ worker, disk_bytes: size, disk_free_bytes: free }) {
+  if (!size || free === null) return '–';
+  const tone = free / size < MIN_FREE_DISK ? 'bad' : 'normal';
+  return usage(`Used disk space of ${worker}`, size - free, size, tone, `${bytes(free)} free of ${bytes(size)}`);
+}
+
+function indexMemory({ worker, index_bytes: size = null, memory_bytes: memory }) {
+  if (size === null || !memory) return bytes(size);
+  const tone = size > memory ? 'warn' : 'normal';
+  return usage(`Index size of ${worker}, relative to its memory`, size, memory, tone, `${bytes(size)} of ${bytes(memory)}`);
+}
+
 function workersCard(state) {
   if (!state.groups.length) return null;
-  const details = (member) => state.workers?.find(({ worker }) => worker === member.worker);
+  const details = (member) => state.workers?.find(({ worker }) => worker === member.worker) ?? {};
+  const withNote = (text, note) => [h('p', text), h('p.muted.small.nowrap', note)];
   return card('Workers', null, table('Workers', {
-    Worker: (member) => h('strong', member.worker),
+    Worker: (member) => withNote(h('strong', member.worker), `PostgreSQL ${details(member).postgres ?? '–'}`),
     Status: upBadge,
-    Group: ({ group }) => [group.group, h('span.muted', ` · generation ${group.generation}`)],
+    Group: ({ group }) => withNote(group.group, `generation ${group.generation}`),
     Role: (member) => label(member.role ?? 'unknown'),
     Replication: replication,
     '#Lag': lag,
-    '#PostgreSQL': (member) => details(member)?.postgres ?? '–',
-    '#Size': (member) => bytes(details(member)?.bytes),
+    '#Size': (member) => bytes(details(member).bytes),
+    Disk: (member) => disk(details(member)),
+    'Indexes and memory': (member) => indexMemory(details(member)),
   }, members(state)));
 }
 
@@ -163,8 +172,5 @@ function coordinatorsCard(state) {
 }
 
 function eventsCard(events) {
-  return card('Events', 'Since you opened this page', h('div', { role: 'log' }, events.length
-    ? h('ul.list', events.map(({ tone, kind, text, at }) =>
-      h('li.row', badge(tone, kind), h('span.grow', text), h('span.muted.small', at.toLocaleTimeString()))))
-    : h('p.body.muted', 'Failovers, elections and worker outages will appear here.')));
+  return card('Events', h('a', { href: href('events') }, 'Show all'), h('div', { role: 'log' }, eventList(events)));
 }

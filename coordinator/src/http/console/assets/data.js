@@ -1,10 +1,13 @@
 // The Data page: the list of collections, and a browser for one collection's namespaces and entries.
 
 import { collectionPath, get, latestOnly, namespacePath, post, widestScope } from './api.js';
+import { openDropCollection, openNewCollection } from './collection.js';
 import { fill, h, patch } from './dom.js';
-import { openEntry } from './entry.js';
+import { openEntry, openNewEntry } from './entry.js';
 import { filterBuilder } from './filter.js';
 import { bytes, count, excerpt, label, plural } from './format.js';
+import { openImport } from './import.js';
+import { openRecall } from './recall.js';
 import {
   attributes, badge, button, card, empty, failure, href, loading, pageHeader, saveAddress, select, table,
 } from './ui.js';
@@ -16,24 +19,29 @@ const INDEX_TONES = { ready: 'good', building: 'info', unavailable: 'bad' };
 const ORDERS = { 'key:asc': 'By key', 'updated_at:desc': 'Recently updated', 'created_at:desc': 'Recently created' };
 
 export const noCollections = () => h('div.card', empty('data', 'No collections yet',
-  ['Create one with ', h('code', 'atoll collection create'), '.']));
+  ['An admin can create one on the Data page, or with ', h('code', 'atoll collection create'), '.']));
 
 export async function dataPage(context) {
-  const { root, params } = context;
+  const { root, params, access, signal } = context;
   if (params.collection) return collectionPage(context, await get(collectionPath(params.collection)));
   const { collections } = await get('/v1/collections');
-  fill(root, pageHeader('Data', 'Browse, filter and edit entries.'),
+  fill(root, pageHeader('Data', 'Browse, filter, import and edit entries.',
+    access.admin && button('New collection', () => openNewCollection(signal), 'primary')),
     collections.length ? collectionsCard(collections) : noCollections());
 }
 
 const describeVectors = ({ dimensions, metric }) => (dimensions ? `${dimensions} dimensions, ${metric}` : 'No vectors');
 
+function collectionStatus({ state, reembed, index_status: index }) {
+  if (state !== 'active') return badge('warn', label(state));
+  if (reembed) return badge('info', `Re-embedding with ${reembed.embedder}`);
+  return badge(INDEX_TONES[index?.state ?? 'ready'], `Index ${index?.state ?? 'ready'}`);
+}
+
 function collectionsCard(collections) {
   return card('Collections', plural(collections.length, 'collection'), table('Collections', {
     Name: ({ name }) => h('a', { href: href('data', { collection: name }) }, name),
-    Status: ({ state, index_status: index }) => (state === 'active'
-      ? badge(INDEX_TONES[index?.state ?? 'ready'], `Index ${index?.state ?? 'ready'}`)
-      : badge('warn', label(state))),
+    Status: collectionStatus,
     Vectors: describeVectors,
     'Text index': (collection) => collection.text_index?.language ?? '–',
     Embedder: (collection) => collection.embedder ?? '–',
@@ -80,7 +88,7 @@ function collectionPage({ root, params, access, signal }, collection) {
     if (!entries.length && !next && cursors.length === 1) {
       return filter.filter()
         ? empty('search', 'No entries match', 'Remove a filter, or select another namespace.')
-        : empty('data', 'No entries yet', ['Load some with ', h('code', 'atoll import'), ' or a client.']);
+        : empty('data', 'No entries yet', ['Add an entry or import a file, here or with ', h('code', 'atoll import'), '.']);
     }
     const open = (entry) => openEntry(collection, entry, access, ({ deleted }) => {
       if (deleted) entriesView.focus();
@@ -103,18 +111,28 @@ function collectionPage({ root, params, access, signal }, collection) {
     ];
   }
 
+  function reload() {
+    if (signal.aborted) return;
+    namespaces.reload();
+    showPage([null]);
+  }
+
   order.setAttribute('aria-label', 'Order');
   const subtitle = [describeVectors(collection), collection.bytes !== null && `${bytes(collection.bytes)} on disk`];
   fill(root,
     pageHeader([h('a', { href: href('data') }, 'Data'), h('span.muted', ' / '), collection.name],
       subtitle.filter(Boolean).join(' · '),
       !access.write && badge('plain', 'Read-only'),
-      h('a.button', { href: href('search', { collection: collection.name }) }, 'Search this collection')),
+      access.admin && button('Drop', () => openDropCollection(collection), 'danger'),
+      h('a.button', { href: href('search', { collection: collection.name }) }, 'Search this collection'),
+      collection.dimensions && button('Measure recall', () => openRecall(collection, access)),
+      access.write && button('Import a file', () => openImport(collection, namespace, reload)),
+      access.write && button('New entry', () => openNewEntry(collection, namespace, reload), 'primary')),
     h('div.browser', namespaces.element, card('Entries', [matches, order], h('div.body', filter.element), entriesView)));
   showPage([null]);
 }
 
-/** Returns the card that lists namespaces, and a function that refreshes one namespace's count. */
+/** Returns the card that lists namespaces, and the functions that refresh one namespace's count or the whole list. */
 function namespaceList(collection, signal, selected, onselect) {
   const list = h('div.namespaces', loading());
   const prefix = h('input', { type: 'search', 'aria-label': 'Namespace prefix', placeholder: 'Find by prefix', oninput: () => load() });
@@ -161,6 +179,11 @@ function namespaceList(collection, signal, selected, onselect) {
     }, (error) => patch(list, failure(error, () => load(after))));
   }
 
+  function reload() {
+    counts.clear();
+    load();
+  }
+
   load();
-  return { element: card('Namespaces', null, h('div.namespace-prefix', prefix), list), recount };
+  return { element: card('Namespaces', null, h('div.namespace-prefix', prefix), list), recount, reload };
 }

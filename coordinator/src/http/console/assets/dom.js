@@ -1,6 +1,6 @@
 // Builds and updates DOM nodes. Strings always become text nodes, so data is never parsed as HTML.
 
-const SVG_TAGS = new Set(['svg', 'g', 'rect', 'circle', 'path', 'line', 'text', 'title']);
+const SVG_TAGS = new Set(['svg', 'rect', 'path', 'line']);
 const HANDLERS = ['onclick', 'onchange', 'oninput', 'onsubmit', 'onclose'];
 
 const isPresent = (value) => value !== null && value !== undefined && value !== false;
@@ -15,10 +15,16 @@ export function h(selector, ...children) {
   const attributes = children[0]?.constructor === Object ? children.shift() : {};
   for (const [name, value] of Object.entries(attributes)) {
     if (name.startsWith('on')) element[name] = value;
-    else if (isPresent(value)) element.setAttribute(name, value === true ? '' : value);
+    else if (isPresent(value)) setAttribute(element, name, value === true ? '' : value);
   }
   if (classes.length) element.classList.add(...classes);
   return fill(element, children);
+}
+
+/** The content security policy forbids setting the `style` attribute, but allows the style object. */
+function setAttribute(element, name, value) {
+  if (name === 'style') element.style.cssText = value;
+  else element.setAttribute(name, value);
 }
 
 /** Replaces an element's children, and returns the element. */
@@ -55,7 +61,7 @@ function update(old, node) {
     if (!node.hasAttribute(name)) old.removeAttribute(name);
   }
   for (const { name, value } of node.attributes) {
-    if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+    if (old.getAttribute(name) !== value) setAttribute(old, name, value);
   }
   for (const name of HANDLERS) old[name] = node[name];
   patch(old, [...node.childNodes]);

@@ -1,16 +1,63 @@
-// The panel that shows, edits and deletes one entry. Every write is conditional on the entry's ETag.
+// The panels that add, show, edit and delete one entry. Every write is conditional, so none overwrites another.
 
 import { namespacePath, request } from './api.js';
 import { fill, h } from './dom.js';
+import { openForm } from './form.js';
 import { time } from './format.js';
 import { isObject, parseExactJson, preservesNumbers } from './json.js';
 import { button, confirmAction, failure, field, href, loading, notice, openDialog, toast } from './ui.js';
 
 const VECTOR_PREVIEW_LENGTH = 4;
 
-/** Opens the panel. `onchange` receives `{deleted}` after a successful write. */
+const entryPath = (collection, namespace, key) =>
+  `${namespacePath(collection.name, namespace)}/entries/${encodeURIComponent(key)}`;
+
+/** Opens the form for a new entry. `oncreate` is called after the write. */
+export function openNewEntry(collection, selectedNamespace, oncreate) {
+  const namespace = h('input', { required: true, value: selectedNamespace || 'default' });
+  const key = h('input', { required: true, autocomplete: 'off' });
+  const value = h('textarea', { rows: 5 });
+  const vector = h('textarea.mono', { rows: 2, spellcheck: 'false', placeholder: '[0.1, 0.2, …]' });
+  const metadata = h('textarea.mono', { rows: 3, spellcheck: 'false', placeholder: '{"source": "notes.md"}' });
+  const tags = h('input.mono', { spellcheck: 'false', placeholder: '["draft"]' });
+  const withoutVector = collection.embedder ? `${collection.embedder} computes it from the value` : 'vector searches cannot find the entry';
+
+  async function submit(dialog) {
+    // A browser would resolve these as segments of the path.
+    if ([namespace, key].some((input) => ['.', '..'].includes(input.value))) throw new Error('A namespace or key cannot be . or ..');
+
+    const noVector = collection.dimensions && !collection.embedder ? null : undefined;
+    const body = {
+      value: value.value || undefined,
+      vector: vector.value.trim() ? parseField(vector.value, Array.isArray, 'The vector must be a JSON array of numbers') : noVector,
+      ...parseAttributes(metadata, tags),
+    };
+    await request('PUT', entryPath(collection, namespace.value, key.value), { body, isNew: true }).catch((error) => {
+      throw error.status === 412 ? new Error(`The namespace already has the key ${key.value}. Choose another key.`) : error;
+    });
+    dialog.close();
+    toast('Entry added');
+    oncreate();
+  }
+
+  openForm({
+    title: 'New entry',
+    action: 'Add entry',
+    width: 'drawer',
+    submit,
+    fields: [
+      h('div.fields', field('Namespace', namespace), field('Key', key)),
+      field('Value', value),
+      collection.dimensions && field(`Vector (${collection.dimensions} numbers)`, vector, `If you leave it empty, ${withoutVector}.`),
+      field('Metadata (JSON object)', metadata),
+      field('Tags (JSON array)', tags),
+    ],
+  });
+}
+
+/** Opens the panel of a stored entry. `onchange` receives `{deleted}` after a successful write. */
 export function openEntry(collection, { namespace, key }, access, onchange) {
-  const path = `${namespacePath(collection.name, namespace)}/entries/${encodeURIComponent(key)}`;
+  const path = entryPath(collection, namespace, key);
   const content = h('div.body.stack', { tabindex: -1 });
   const errorView = h('div.stack');
   const dialog = openDialog('drawer', key, content);
@@ -62,8 +109,7 @@ export function openEntry(collection, { namespace, key }, access, onchange) {
       const sendsVector = collection.embedder && !(isEdited && embed.checked && value.value.trim());
       return {
         value: (isEdited ? value.value : entry.value) ?? undefined,
-        metadata: parseField(metadata.value || '{}', isObject, 'Metadata must be a JSON object'),
-        tags: parseField(tags.value || '[]', Array.isArray, 'Tags must be a JSON array of strings'),
+        ...parseAttributes(metadata, tags),
         ttl_seconds: entry.ttl_seconds ?? undefined,
         vector: sendsVector ? entry.vector : undefined,
       };
@@ -93,6 +139,13 @@ export function openEntry(collection, { namespace, key }, access, onchange) {
   }
 
   load();
+}
+
+function parseAttributes(metadata, tags) {
+  return {
+    metadata: parseField(metadata.value || '{}', isObject, 'Metadata must be a JSON object'),
+    tags: parseField(tags.value || '[]', Array.isArray, 'Tags must be a JSON array of strings'),
+  };
 }
 
 function parseField(text, isValid, rule) {

@@ -6,11 +6,13 @@ export const count = orDash((value) => value.toLocaleString('en-US'));
 export const percent = orDash((fraction) => `${Math.round(fraction * 100)}%`);
 export const milliseconds = orDash((ms) => `${ms.toFixed(ms < 100 ? 1 : 0)} ms`);
 export const time = orDash((text) => new Date(text).toLocaleString([], { dateStyle: 'medium', timeStyle: 'short' }));
+export const preciseTime = (text) =>
+  new Date(text).toLocaleString([], { month: 'short', day: 'numeric', hour: 'numeric', minute: '2-digit', second: '2-digit' });
 
+/** Uses binary units and one decimal, as the command line does. */
 export const bytes = orDash((value) => {
-  const power = Math.min(4, Math.floor(Math.log10(Math.max(value, 1)) / 3));
-  const scaled = value / 1000 ** power;
-  return `${scaled.toFixed(power && scaled < 100 ? 1 : 0)} ${['B', 'kB', 'MB', 'GB', 'TB'][power]}`;
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(value, 1)) / 10));
+  return `${(value / 1024 ** power).toFixed(power ? 1 : 0)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]}`;
 });
 
 export const plural = (value, one, many = `${one}s`) => `${count(value)} ${value === 1 ? one : many}`;

@@ -4,15 +4,19 @@ import { apiKey, detectAccess, setApiKey } from './api.js';
 import { clusterPage } from './cluster.js';
 import { dataPage } from './data.js';
 import { fill, h, patch } from './dom.js';
+import { eventsPage } from './events.js';
+import { keysPage } from './keys.js';
 import { rebalancePage } from './rebalance.js';
 import { searchPage } from './search.js';
 import { button, empty, failure, field, href, icon, loading, notice, pageHeader } from './ui.js';
 
 const PAGES = new Map([
   ['cluster', { title: 'Cluster', render: clusterPage, needsAdmin: true }],
+  ['events', { title: 'Events', render: eventsPage, needsAdmin: true }],
   ['rebalance', { title: 'Rebalance', render: rebalancePage, needsAdmin: true }],
   ['data', { title: 'Data', render: dataPage }],
   ['search', { title: 'Search', render: searchPage }],
+  ['keys', { title: 'Keys', iconName: 'key', render: keysPage, needsAdmin: true }],
 ]);
 const THEME_ITEM = 'atoll.theme';
 
@@ -94,12 +98,16 @@ function describeAccess() {
 }
 
 function renderSidebar(current) {
-  patch(document.getElementById('pages'), access && [...PAGES].map(([name, { title }]) =>
-    h('a', { href: href(name), 'aria-current': name === current ? 'page' : null }, icon(name), title)));
+  patch(document.getElementById('pages'), access && [...PAGES].map(([name, { title, iconName = name }]) =>
+    h('a', { href: href(name), 'aria-current': name === current ? 'page' : null }, icon(iconName), title)));
+  renderTools();
+}
+
+function renderTools() {
   patch(document.getElementById('tools'),
     h('a', { href: '/docs' }, icon('docs'), 'API reference'),
     button([icon('theme'), 'Switch theme'], switchTheme),
-    access && apiKey() && button([icon('key'), 'Sign out'], signOut),
+    access && apiKey() && button([icon('exit'), 'Sign out'], signOut),
     access && h('p', describeAccess()));
 }
 
@@ -115,6 +123,7 @@ function switchTheme() {
 systemDark.addEventListener('change', applyTheme);
 document.getElementById('skip').onclick = () => main.focus();
 addEventListener('unauthenticated', showSignIn);
+addEventListener('keychange', renderTools);
 addEventListener('hashchange', () => {
   main.focus();
   route();

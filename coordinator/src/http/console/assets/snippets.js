@@ -3,7 +3,7 @@
 import { apiKey, collectionPath } from './api.js';
 import { h } from './dom.js';
 import { isObject } from './json.js';
-import { button, card, toast } from './ui.js';
+import { button, card, copy } from './ui.js';
 
 const shellQuote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
@@ -42,16 +42,9 @@ function python(collection, { all, like, ...fields }) {
 
 export function requestCard(collection, body) {
   const code = h('pre', { tabindex: 0 }, curl(collection, body));
-  const copyButton = (language, generate) => button(`Copy as ${language}`, async () => {
+  const copyButton = (language, generate) => button(`Copy as ${language}`, () => {
     code.textContent = generate(collection, body);
-    try {
-      await navigator.clipboard.writeText(code.textContent);
-      toast(`Copied as ${language}`);
-    } catch {
-      // The clipboard API needs HTTPS or a loopback address.
-      getSelection().selectAllChildren(code);
-      toast('The code is selected. Copy it with your keyboard.');
-    }
+    copy(code, `Copied as ${language}`);
   });
   return card('Request', [copyButton('curl', curl), copyButton('Python', python)], code);
 }

@@ -4,14 +4,16 @@ import { h } from './dom.js';
 import { count, label, milliseconds, plural, total } from './format.js';
 import { card, notice, table } from './ui.js';
 
-const PHASE_NAMES = { statistics: 'Term statistics', candidates: 'Index scan', fetch: 'Fetch rows', rerank: 'Re-rank' };
+const PHASE_NAMES = {
+  embed: 'Embed query', statistics: 'Term statistics', candidates: 'Index scan', fetch: 'Fetch rows', rerank: 'Re-rank',
+};
 const GRID_PERCENTS = [25, 50, 75];
 const MIN_BAR_PERCENT = 0.8;
 
 const distinct = (values) => [...new Set(values)];
 
 function phaseLanes(phases) {
-  return distinct(phases.map(({ phase }) => phase)).map((name) => {
+  return distinct(phases.toSorted((a, b) => a.started_ms - b.started_ms).map(({ phase }) => phase)).map((name) => {
     const spans = phases.filter(({ phase }) => phase === name);
     const bars = spans.map((span) => ({ ...span, style: 'phase' }));
     return { name: PHASE_NAMES[name] ?? label(name), bars, ms: total(spans, 'ms') };

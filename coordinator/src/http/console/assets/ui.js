@@ -11,9 +11,11 @@ const ICONS = {
   rebalance: 'M4 8h15M15 4l4 4-4 4M20 16H5M9 12l-4 4 4 4',
   data: 'M4 6c0-4 16-4 16 0s-16 4-16 0v12c0 4 16 4 16 0V6M4 12c0 4 16 4 16 0',
   search: 'M4 11a7 7 0 1 0 14 0 7 7 0 1 0-14 0M16 16l5 5',
+  events: 'M3 12a9 9 0 1 0 18 0 9 9 0 1 0-18 0M12 7v5l3 2',
   docs: 'M6 3h9l4 4v14H6zM10 12h5M10 16h5',
   theme: 'M20 14A8.5 8.5 0 1 1 10 4a7 7 0 0 0 10 10z',
   key: 'M3 15a5 5 0 1 0 10 0 5 5 0 1 0-10 0M12 11l8-8M16 7l3 3',
+  exit: 'M10 4H5v16h5M10 12h10M16 8l4 4-4 4',
   check: 'M5 13l4 4L19 7',
   alert: 'M12 4l9 16H3zM12 10v4M12 17h.01',
   close: 'M6 6l12 12M18 6L6 18',
@@ -44,7 +46,17 @@ export const badge = (tone, text) => h(`span.badge.${tone}`, text);
 
 export const button = (text, onclick, style = 'default') => h(`button.${style}`, { type: 'button', onclick }, text);
 
-export const field = (text, control) => h('label.field', h('span', text), control);
+let hintCount = 0;
+
+/** Returns a labeled control. `hint` describes it, and is not a part of its name. */
+export function field(text, control, hint) {
+  const labeled = h('label.field', h('span', text), control);
+  if (!hint) return labeled;
+
+  const id = `hint-${++hintCount}`;
+  control.setAttribute('aria-describedby', id);
+  return h('div.field', labeled, h('p.muted.small', { id }, hint));
+}
 
 /** `options` maps each value to its text. */
 export const select = (options, selected, onchange) =>
@@ -102,6 +114,18 @@ export function toast(text) {
   const element = fill(document.getElementById('toast'), text);
   clearTimeout(toastTimer);
   toastTimer = setTimeout(() => fill(element), TOAST_DURATION_MS);
+}
+
+/** Copies an element's text, and shows `confirmation`. */
+export async function copy(element, confirmation) {
+  try {
+    await navigator.clipboard.writeText(element.textContent);
+    toast(confirmation);
+  } catch {
+    // The clipboard API needs HTTPS or a loopback address.
+    getSelection().selectAllChildren(element);
+    toast('The text is selected. Copy it with your keyboard.');
+  }
 }
 
 /** Opens a modal dialog, which is removed when it closes. The browser traps and restores focus. */
