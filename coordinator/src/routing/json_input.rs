@@ -42,6 +42,9 @@ pub(crate) fn describe_error<T: DeserializeOwned>(
         "number out of range" => {
             "number out of range: vector elements must be finite 32-bit floats, and other numbers must fit in 64 bits"
         }
+        "expected value" | "invalid number" if is_at_non_finite_number(json, error) => {
+            "JSON has no NaN or Infinity; send a finite number, or null for a missing value"
+        }
         // serde_json reports a non-string value for an enum as a syntax error.
         "expected value" if serde_json::from_slice::<IgnoredAny>(json).is_ok() => {
             "expected a string; omit the field if you do not need it"
@@ -58,6 +61,14 @@ pub(crate) fn describe_error<T: DeserializeOwned>(
 
     let pointer = error_pointer::<T>(json);
     if pointer.is_empty() { malformed(detail) } else { Problem::invalid(pointer, detail) }
+}
+
+/// Returns true if parsing stopped at `NaN` or `Infinity`, which Python's `json` module writes.
+fn is_at_non_finite_number(json: &[u8], error: &serde_json::Error) -> bool {
+    let line = json.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1));
+    let rest = line.and_then(|line| line.get(error.column().saturating_sub(1)..)).unwrap_or_default();
+
+    rest.starts_with(b"NaN") || rest.starts_with(b"Infinity")
 }
 
 /// Describes JSON that exceeds the parser's nesting limit at `pointer`. The problem points at the

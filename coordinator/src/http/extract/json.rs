@@ -227,6 +227,19 @@ mod tests {
         );
     }
 
+    #[test]
+    fn non_finite_number_error_points_at_the_entry_and_the_member() {
+        for number in ["NaN", "Infinity", "-Infinity"] {
+            let valid = r#"{"namespace":"é","key":"a"}"#;
+            let invalid = format!(r#"{{"namespace":"é","key":"b","metadata":{{"price": {number}}}}}"#);
+            let body = format!("{{\"entries\":[{valid},\n{invalid}]}}");
+
+            let error = parse::<WriteBatchRequest>(body.as_bytes()).unwrap_err().problem.errors.remove(0);
+            assert_eq!(error.pointer, "/entries/1/metadata/price");
+            assert!(error.detail.contains("NaN or Infinity"), "{}", error.detail);
+        }
+    }
+
     #[tokio::test]
     async fn body_is_charged_at_its_parsed_size() {
         let budget = memory::MemoryBudget::new(2 * 1024 * 1024);
