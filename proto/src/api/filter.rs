@@ -1,12 +1,22 @@
 //! The JSON syntax of filters: conditions on an entry's metadata, tags, key, value and timestamps.
 
+use crate::types::json::PlainJson;
 use crate::types::{json, limits};
-use serde::de::{Deserializer, Error as _, SeqAccess, Visitor};
-use serde::{Deserialize, Serialize};
+use serde::de::value::{MapAccessDeserializer, StrDeserializer};
+use serde::de::{DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 use std::fmt;
 
-crate::types::object::only_objects!(Filter, FilterClause, FilterRange);
+crate::types::object::only_objects!(FilterClause, FilterRange);
+
+/// The members of a [`Filter`].
+const FILTER_LISTS: [&str; 3] = ["must", "should", "must_not"];
+/// The fields that a condition names without `metadata.`.
+const ENTRY_FIELDS: [&str; 5] = ["tags", "key", "value", "created_at", "updated_at"];
+/// An error message has no room for a longer filter.
+const MAX_SUGGESTED_FILTER_BYTES: usize = 300;
+const EXAMPLE_FILTER: &str = r#"{"must":[{"field":"metadata.year","range":{"gte":2020}}]}"#;
 
 /// Maximum number of nested filters. This is enough to nest every allowed condition to the maximum
 /// depth.
@@ -108,6 +118,95 @@ pub struct FilterRange {
     pub lte: Option<Value>,
 }
 
+impl Serialize for Filter {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Self::serialize(self, serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Filter {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(FilterVisitor)
+    }
+}
+
+struct FilterVisitor;
+
+impl<'de> Visitor<'de> for FilterVisitor {
+    type Value = Filter;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<Filter, A::Error> {
+        // This calls the derived inherent function, which takes precedence over the trait's.
+        Filter::deserialize(MapAccessDeserializer::new(FilterMembers { members, has_list: false }))
+    }
+}
+
+/// Passes on a filter's members. Rejects the shorthand `{"source": "a.md"}` of other stores with an
+/// error that shows the equivalent filter.
+struct FilterMembers<A> {
+    members: A,
+    has_list: bool,
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for FilterMembers<A> {
+    type Error = A::Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, A::Error> {
+        let Some(name) = self.members.next_key::<String>()? else { return Ok(None) };
+        if FILTER_LISTS.contains(&name.as_str()) {
+            self.has_list = true;
+            return seed.deserialize(StrDeserializer::<A::Error>::new(&name)).map(Some);
+        }
+
+        // A suggestion must have every condition, or it would select more entries than intended.
+        let PlainJson(value) = self.members.next_value::<PlainJson<Value>>()?;
+        let mut pairs = vec![(name.clone(), value)];
+        while pairs.len() <= limits::MAX_FILTER_CONDITIONS
+            && let Some((name, PlainJson(value))) = self.members.next_entry::<String, PlainJson<Value>>()?
+        {
+            pairs.push((name, value));
+        }
+
+        let advice = match equivalent_filter(&pairs).filter(|_| !self.has_list) {
+            Some(filter) => format!("write the filter as {filter}"),
+            None => format!("a filter has lists of conditions, such as {EXAMPLE_FILTER}"),
+        };
+        Err(A::Error::custom(format!("unknown field `{name}`, expected `must`, `should` or `must_not`; {advice}")))
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {
+        self.members.next_value_seed(seed)
+    }
+}
+
+/// Returns the JSON of the filter that requires each named field to have its value, or one of its values.
+/// Returns `None` if the pairs may mean something else.
+fn equivalent_filter(pairs: &[(String, Value)]) -> Option<String> {
+    let is_scalar = |value: &Value| !value.is_array() && !value.is_object();
+
+    let mut conditions = Vec::new();
+    for (name, value) in pairs {
+        // `field` belongs to a condition that lacks its list, and a namespace is not a field.
+        let is_reserved = matches!(name.as_str(), "field" | "namespace") || FILTER_LISTS.contains(&name.as_str());
+        let operands = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+        if is_reserved || !operands.iter().all(is_scalar) {
+            return None;
+        }
+
+        let is_field = ENTRY_FIELDS.contains(&name.as_str()) || name.starts_with("metadata.");
+        let field = Value::from(if is_field { name.clone() } else { format!("metadata.{name}") });
+        let operator = if value.is_array() { "in" } else { "eq" };
+        conditions.push(format!(r#"{{"field":{field},"{operator}":{value}}}"#));
+    }
+
+    let filter = format!(r#"{{"must":[{}]}}"#, conditions.join(","));
+    (filter.len() <= MAX_SUGGESTED_FILTER_BYTES).then_some(filter)
+}
+
 fn clause_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<FilterClause>, D::Error> {
     deserialize_bounded(deserializer, limits::MAX_FILTER_CONDITIONS + MAX_NESTED_FILTERS, count_clauses)
 }
@@ -169,6 +268,20 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedSeqVisitor<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shorthand_is_rejected_with_the_equivalent_filter() {
+        let message = |text: &str| serde_json::from_str::<Filter>(text).expect_err(text).to_string();
+
+        let expected = r#"{"must":[{"field":"metadata.source","eq":"a.md"},{"field":"tags","in":["x","y"]}]}"#;
+        assert!(message(r#"{"source":"a.md","tags":["x","y"]}"#).contains(expected));
+        assert!(serde_json::from_str::<Filter>(expected).is_ok());
+
+        for other in [r#"{"year":{"$gte":1}}"#, r#"{"eq":1,"field":"key"}"#, r#"{"must":[],"a":1}"#, r#"{"mst":[{}]}"#]
+        {
+            assert!(message(other).contains(EXAMPLE_FILTER), "{other}");
+        }
+    }
 
     #[test]
     fn parsing_stops_when_list_far_exceeds_limit() {
