@@ -55,12 +55,9 @@ pub const MAX_FILTER_DEPTH: usize = 5;
 /// Maximum number of conditions in a filter.
 pub const MAX_FILTER_CONDITIONS: usize = 64;
 /// Maximum number of values in one `in`, `not_in`, `any` or `all` list.
-pub const MAX_FILTER_LIST_VALUES: usize = 1_000;
+pub const MAX_FILTER_LIST_VALUES: usize = 10_000;
 /// Maximum total number of values in a filter's metadata lists.
-///
-/// PostgreSQL tests each value against a row separately and cannot be interrupted meanwhile. During
-/// an index scan, it also keeps up to two copies of the row's metadata per value.
-pub const MAX_FILTER_TOTAL_VALUES: usize = 2_000;
+pub const MAX_FILTER_TOTAL_VALUES: usize = 20_000;
 /// Maximum size of a filter's conditions as JSON, which is sent to every shard. A list's path
 /// counts once more per value, because it is sent with each value.
 pub const MAX_FILTER_BYTES: usize = 1024 * 1024;

@@ -82,8 +82,8 @@ fn limits_accept_n_and_reject_n_plus_one() {
     let all_deep = json!({"must": vec![json!({"filter": nested(4)}); 64]});
     assert!(check_json(all_deep).is_ok(), "every condition may have the maximum depth");
     let values = |n: usize| json!({"must": [{"field": "key", "in": vec!["x"; n]}]});
-    assert!(check_json(values(1_000)).is_ok());
-    assert!(check_json(values(1_001)).is_err());
+    assert!(check_json(values(10_000)).is_ok());
+    assert!(check_json(values(10_001)).is_err());
     let each = |n: usize| json!({"must": [{"field": "metadata.a[].b", "all": vec![1; n]}]});
     assert!(check_json(each(64)).is_ok());
     assert!(check_json(each(65)).is_err());
@@ -97,9 +97,9 @@ fn metadata_lists_share_one_value_limit() {
     for operator in ["in", "not_in", "any", "all"] {
         let list = |values: usize| json!({"field": "metadata.a", operator: vec![1; values]});
         let keys = json!({"field": "key", "in": vec!["k"; 1_000]});
-        assert!(check_json(json!({"must": [list(1_000), list(1_000), keys]})).is_ok());
-        let errors = check_json(json!({"must": [list(1_000), list(1_000)], "should": [list(1)]})).unwrap_err();
-        assert!(errors[0].detail.starts_with("at most 2000 values"), "{errors:?}");
+        assert!(check_json(json!({"must": [list(10_000), list(10_000), keys]})).is_ok());
+        let errors = check_json(json!({"must": [list(10_000), list(10_000)], "should": [list(1)]})).unwrap_err();
+        assert!(errors[0].detail.starts_with("at most 20000 values"), "{errors:?}");
     }
 }
 

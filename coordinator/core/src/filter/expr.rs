@@ -3,6 +3,10 @@
 use super::MetadataPath;
 use serde_json::Value;
 
+/// A longer list is looked up in a hash table, because the time to start a GIN scan grows with the square
+/// of the number of values.
+const MAX_INDEXED_LIST_VALUES: usize = 1_000;
+
 /// A Boolean condition on entries.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub enum Expr {
@@ -72,12 +76,11 @@ impl Predicate {
     /// Returns true if the GIN index on metadata or on tags supports this predicate.
     pub fn is_indexed(&self) -> bool {
         match self {
-            Self::MetadataEq(..)
-            | Self::MetadataIn(..)
-            | Self::MetadataAny(..)
-            | Self::MetadataAll(..)
-            | Self::TagsAny(_)
-            | Self::TagsAll(_) => true,
+            Self::MetadataEq(..) => true,
+            Self::MetadataIn(_, values) | Self::MetadataAny(_, values) | Self::MetadataAll(_, values) => {
+                values.len() <= MAX_INDEXED_LIST_VALUES
+            }
+            Self::TagsAny(tags) | Self::TagsAll(tags) => tags.len() <= MAX_INDEXED_LIST_VALUES,
             Self::MetadataExists(_)
             | Self::MetadataRange(..)
             | Self::MetadataContains(..)

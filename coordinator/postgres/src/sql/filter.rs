@@ -21,6 +21,10 @@ pub(super) const INSTANT_NANOS: &str = include_str!("instant.sql");
 /// Without an index, a longer list is looked up in a hash table. Containment would test each row once
 /// for each value.
 const MAX_CONTAINMENT_VALUES: usize = 8;
+/// If a filter's metadata lists have more values in total, no index serves those lists. PostgreSQL tests
+/// each value against a row separately and cannot be interrupted meanwhile. During an index scan, it also
+/// keeps up to two copies of the row's metadata per value.
+const MAX_TOTAL_INDEXED_VALUES: usize = 2_000;
 
 /// Appends the condition, in parentheses.
 pub(super) fn push_condition(sql: &mut SqlBuilder, expr: &Expr) {
@@ -31,22 +35,73 @@ pub(super) fn push_condition(sql: &mut SqlBuilder, expr: &Expr) {
 /// allow the GIN indexes on metadata and tags, `Namespaces` allows the others, and `Any` allows
 /// all. The remaining tests are wrapped in `is true`, which no index supports.
 pub(super) fn push_condition_for_path(sql: &mut SqlBuilder, expr: &Expr, path: RowPath) {
+    let indexes_lists = metadata_list_values(expr) <= MAX_TOTAL_INDEXED_VALUES;
+    push_expr(sql, expr, IndexUse { path, indexes_lists });
+}
+
+/// The indexes that a condition may use.
+#[derive(Clone, Copy)]
+struct IndexUse {
+    path: RowPath,
+    /// False if no index may serve a metadata list of more than [`MAX_CONTAINMENT_VALUES`].
+    indexes_lists: bool,
+}
+
+impl IndexUse {
+    fn allows(self, test: &Predicate) -> bool {
+        if let Predicate::MetadataIn(_, values) | Predicate::MetadataAny(_, values) = test
+            && values.len() > MAX_CONTAINMENT_VALUES
+            && !self.indexes_lists
+        {
+            return false;
+        }
+
+        let is_list = matches!(
+            test,
+            Predicate::MetadataIn(..)
+                | Predicate::MetadataAny(..)
+                | Predicate::MetadataAll(..)
+                | Predicate::TagsAny(_)
+                | Predicate::TagsAll(_)
+        );
+        if is_list && !test.is_indexed() {
+            return false;
+        }
+
+        match self.path {
+            RowPath::Any => true,
+            RowPath::Namespaces => !test.is_indexed(),
+            RowPath::Filter | RowPath::Both => test.is_indexed(),
+        }
+    }
+}
+
+/// Counts the values of the metadata lists that an index could serve.
+fn metadata_list_values(expr: &Expr) -> usize {
     match expr {
-        Expr::All(parts) => push_joined(sql, parts, path, " and ", "true"),
-        Expr::Any(parts) => push_joined(sql, parts, path, " or ", "false"),
+        Expr::All(parts) | Expr::Any(parts) => parts.iter().map(metadata_list_values).sum(),
+        Expr::Predicate(test @ (Predicate::MetadataIn(_, values) | Predicate::MetadataAny(_, values)))
+            if test.is_indexed() =>
+        {
+            values.len()
+        }
+        Expr::Not(_) | Expr::Predicate(_) => 0,
+    }
+}
+
+fn push_expr(sql: &mut SqlBuilder, expr: &Expr, indexes: IndexUse) {
+    match expr {
+        Expr::All(parts) => push_joined(sql, parts, indexes, " and ", "true"),
+        Expr::Any(parts) => push_joined(sql, parts, indexes, " or ", "false"),
         // A test on a missing field yields null, which the negation must treat as false.
         Expr::Not(part) => {
             sql.push("(not coalesce(");
             // No index can serve a negation.
-            push_condition_for_path(sql, part, RowPath::Namespaces);
+            push_expr(sql, part, IndexUse { path: RowPath::Namespaces, ..indexes });
             sql.push(", false))");
         }
         Expr::Predicate(test) => {
-            let may_use_index = match path {
-                RowPath::Any => true,
-                RowPath::Namespaces => !test.is_indexed(),
-                RowPath::Filter | RowPath::Both => test.is_indexed(),
-            };
+            let may_use_index = indexes.allows(test);
 
             sql.push("(");
             push_test(sql, test, may_use_index);
@@ -55,7 +110,7 @@ pub(super) fn push_condition_for_path(sql: &mut SqlBuilder, expr: &Expr, path: R
     }
 }
 
-fn push_joined(sql: &mut SqlBuilder, parts: &[Expr], path: RowPath, separator: &str, empty: &str) {
+fn push_joined(sql: &mut SqlBuilder, parts: &[Expr], indexes: IndexUse, separator: &str, empty: &str) {
     sql.push("(");
     if parts.is_empty() {
         sql.push(empty);
@@ -65,7 +120,7 @@ fn push_joined(sql: &mut SqlBuilder, parts: &[Expr], path: RowPath, separator: &
         if i > 0 {
             sql.push(separator);
         }
-        push_condition_for_path(sql, part, path);
+        push_expr(sql, part, indexes);
     }
     sql.push(")");
 }
@@ -124,6 +179,10 @@ fn push_test(sql: &mut SqlBuilder, test: &Predicate, may_use_index: bool) {
         Predicate::MetadataContains(path, text) => push_any_scalar(sql, path, |sql, scalar| {
             sql.push("strpos(").push(&as_text(scalar, "string")).push(", ").bind(text.clone()).push("::text) > 0");
         }),
+        Predicate::TagsAny(tags) if !test.is_indexed() => {
+            let list = hashed_list(sql, tags);
+            sql.push(&format!("exists (select from unnest(tags) as tag where (to_jsonb(tag) in {list}) is true)"));
+        }
         Predicate::TagsAny(tags) => {
             sql.push("tags && ").bind(tags.clone()).push("::text[]");
         }
@@ -178,7 +237,7 @@ fn push_test(sql: &mut SqlBuilder, test: &Predicate, may_use_index: bool) {
 
 /// Returns a subquery of the scalars. PostgreSQL hashes it once per statement, provided that `is true`
 /// keeps it from becoming a join.
-fn hashed_list(sql: &mut SqlBuilder, scalars: &[Value]) -> String {
+fn hashed_list<T: Clone + Into<Value>>(sql: &mut SqlBuilder, scalars: &[T]) -> String {
     format!("(select jsonb_array_elements({}::jsonb))", sql.parameter(Value::from(scalars)))
 }
 
@@ -335,6 +394,19 @@ mod tests {
         let list = || Expr::Predicate(Predicate::MetadataIn(vec![member("a")], vec![json!(1), json!(2)]));
         assert_eq!(sql_of(&list()), "(metadata @> any($1::jsonb[]))");
         assert!(sql_of(&Expr::Not(Box::new(list()))).contains("(metadata #> '{}') @> any("));
+    }
+
+    #[test]
+    fn long_lists_are_hashed_instead_of_compared_value_by_value() {
+        let list = |length| Expr::Predicate(Predicate::MetadataAny(vec![member("a")], vec![json!(1); length]));
+        let tags = |length| Expr::Predicate(Predicate::TagsAny(vec!["t".to_owned(); length]));
+
+        assert!(sql_of(&list(1_000)).contains("@>"));
+        assert!(!sql_of(&list(1_001)).contains("@>"));
+        assert!(!sql_of(&Expr::Not(Box::new(list(9)))).contains("@>"));
+        assert!(!sql_of(&Expr::All(vec![list(1_000), list(1_000), list(9)])).contains("@>"));
+        assert!(sql_of(&tags(1_000)).contains("&&"));
+        assert!(!sql_of(&tags(1_001)).contains("&&"));
     }
 
     #[test]

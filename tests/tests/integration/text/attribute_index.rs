@@ -24,6 +24,7 @@ const FILTERS_PER_SEED: usize = 100;
 
 const GROUP_NAMES: usize = 20_000;
 const PERMITTED_GROUPS: usize = 900;
+const MAX_LIST_VALUES: usize = 10_000;
 const GROUPS_PER_ENTRY: usize = 5;
 const INDEXED_ENTRIES: usize = 3_000;
 const TAIL_ENTRIES: usize = 200;
@@ -71,6 +72,7 @@ async fn long_list_of_groups_is_served_by_the_index() {
     quantized::pause(&cluster).await;
     keyword::post(&client, "c", "entries", &json!({"entries": tail})).await.expect(200);
     check_permitted_groups(&client, &entries).await;
+    check_longest_lists(&client, &entries).await;
 
     quantized::resume(&cluster);
     cluster.finish(&[]).await;
@@ -134,6 +136,41 @@ async fn check_permitted_groups(client: &TestClient, entries: &[Value]) {
         ] {
             assert_hits(client, "c", &with(&query, json!({"filter": filter})), &strategies, &expected).await;
         }
+    }
+}
+
+/// Checks lists of the maximum length, most of whose values match nothing.
+async fn check_longest_lists(client: &TestClient, entries: &[Value]) {
+    let padded = |names: Vec<String>| -> Vec<String> {
+        names.into_iter().chain((0..).map(|number| format!("absent{number}"))).take(MAX_LIST_VALUES).collect()
+    };
+    let groups = padded((0..100).map(|number| format!("g{number}")).collect());
+    let keys = padded((0..entries.len()).step_by(20).map(|key| key.to_string()).collect());
+
+    for (field, operator, member, list) in [
+        ("metadata.acl", "any", "tags", &groups),
+        ("metadata.acl", "in", "tags", &groups),
+        ("tags", "any", "tags", &groups),
+        ("key", "in", "key", &keys),
+    ] {
+        let listed: BTreeSet<&str> = list.iter().map(String::as_str).collect();
+        let is_match = |entry: &&Value| {
+            let values = entry[member].as_array().map_or(std::slice::from_ref(&entry[member]), Vec::as_slice);
+            values.iter().any(|value| listed.contains(value.as_str().unwrap()))
+        };
+        let expected = sorted_keys(&entries.iter().filter(is_match).cloned().collect::<Value>());
+        assert!((1..K).contains(&expected.len()), "{} entries match", expected.len());
+
+        let scoped = json!({"all": true, "filter": {"must": [{"field": field, operator: list}]}});
+        for query in
+            [json!({"vector": VECTOR}), json!({"mode": "hybrid", "vector": VECTOR, "text": WORD, "exact": true})]
+        {
+            let body = with(&with(&scoped, query), json!({"k": K, "include": []}));
+            assert_eq!(sorted_keys(&keyword::search(client, "c", &body).await["hits"]), expected, "{field} {operator}");
+        }
+
+        let counted = keyword::post(client, "c", "entries/count", &scoped).await.expect(200).json();
+        assert_eq!(counted["count"], expected.len(), "{field} {operator}");
     }
 }
 

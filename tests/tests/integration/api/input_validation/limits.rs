@@ -128,8 +128,8 @@ async fn count_limits_are_exact() {
         (json!({"all": true, "exclude": names(1_000)}), json!({"all": true, "exclude": names(1_001)}), "/exclude"),
         (json!({"all": true, "filter": conditions(64)}), json!({"all": true, "filter": conditions(65)}), "/filter"),
         (
-            json!({"all": true, "filter": values(1_000)}),
-            json!({"all": true, "filter": values(1_001)}),
+            json!({"all": true, "filter": values(10_000)}),
+            json!({"all": true, "filter": values(10_001)}),
             "/filter/must/0/in",
         ),
     ] {
