@@ -1,4 +1,4 @@
-//! Lists and counts the entries of one or more namespaces.
+//! Lists the entries of one or more namespaces.
 
 use super::page_merger::{MergedPage, PageMerger};
 use super::scatter::{MAX_CONCURRENT_BATCHES, ShardQuery};
@@ -12,10 +12,8 @@ use crate::traces;
 use atoll_core::filter;
 use atoll_postgres::pool::ReservedRows;
 use atoll_postgres::sql::knn::SearchScope;
-use atoll_postgres::sql::list::{ListOrder, ListedEntry, PageQuery, SortField};
-use atoll_postgres::sql::read::EntryCount;
-use atoll_postgres::sql::{list, read};
-use atoll_proto::api::entry::{CountEntriesRequest, EntryPage, ListEntriesRequest};
+use atoll_postgres::sql::list::{self, ListOrder, ListedEntry, PageQuery, SortField};
+use atoll_proto::api::entry::{EntryPage, ListEntriesRequest};
 use atoll_proto::api::filter::Filter;
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace};
@@ -134,64 +132,6 @@ impl EntryReader {
             self.scatter(&next_reads, context, merge).await?;
         }
     }
-
-    /// Counts the matching entries of the requested namespaces, by default of all namespaces.
-    ///
-    /// # Errors
-    /// Fails if the request is invalid or unauthorized, or if any shard fails.
-    pub async fn count(
-        &self,
-        collection: &CollectionName,
-        request: &CountEntriesRequest,
-        options: &ReadOptions,
-    ) -> Result<SessionRead<u64>, RequestError> {
-        let CountEntriesRequest { namespace, namespaces, prefix, all, filter, .. } = request;
-        let selected = parse_scope(namespace.as_ref(), namespaces.as_deref(), prefix.as_deref(), *all)?;
-        let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
-        let policy = ReadPolicy::new(&scope, request.consistency, request.max_staleness_ms)?;
-
-        let context = self.context(&scope, policy, options);
-        let selected = selected.unwrap_or(SearchScope::All);
-        let count = self.count_entries(&scope, &selected, filter.as_ref(), &context).await?;
-
-        Ok(context.finish(count))
-    }
-
-    pub(super) async fn count_entries(
-        &self,
-        scope: &CollectionScope,
-        selected: &SearchScope,
-        filter: Option<&Filter>,
-        context: &ReadContext<'_>,
-    ) -> Result<u64, RequestError> {
-        scope.authorize_search(selected)?;
-        let filter = validate_filter(filter)?;
-        let filter = filter.as_ref();
-
-        let attempt = |scope: CollectionScope| async move { self.sum_counts(&scope, selected, filter, context).await };
-        let reading = read_in_one_layout(&self.routing_watch, scope, context.deadline, attempt);
-        reading.instrument(traces::phase("read")).await
-    }
-
-    async fn sum_counts(
-        &self,
-        scope: &CollectionScope,
-        selected: &SearchScope,
-        filter: Option<&filter::Expr>,
-        context: &ReadContext<'_>,
-    ) -> Result<u64, RequestError> {
-        let shards = self.locate(scope, selected, context).await?;
-
-        let mut queries = Vec::new();
-        for (target, selected) in &shards {
-            queries.push(ShardQuery { target, query: read::count(selected, filter) });
-        }
-
-        let mut total = 0;
-        let add = |_, counts: ReservedRows<EntryCount>| total += counts.rows.iter().map(|count| count.0).sum::<u64>();
-        self.scatter(&queries, context, add).await?;
-        Ok(total)
-    }
 }
 
 /// Returns the number of entries to read first from each of `shard_count` shards, for a page of `limit`.
@@ -206,7 +146,7 @@ fn first_read_limit(limit: u32, shard_count: usize) -> u32 {
 }
 
 /// Returns the namespaces that a request selects, or `None` if it sets none of the four fields.
-fn parse_scope(
+pub(super) fn parse_scope(
     namespace: Option<&Namespace>,
     namespaces: Option<&[Namespace]>,
     prefix: Option<&str>,
@@ -244,7 +184,7 @@ fn parse_order(order: &str) -> Result<ListOrder, String> {
     Ok(ListOrder { field, descending })
 }
 
-fn validate_filter(filter: Option<&Filter>) -> Result<Option<filter::Expr>, RequestError> {
+pub(super) fn validate_filter(filter: Option<&Filter>) -> Result<Option<filter::Expr>, RequestError> {
     filter.map(|filter| filter::check(filter, "/filter").map_err(RequestError::Invalid)).transpose()
 }
 

@@ -2,6 +2,7 @@
 //! namespaces. Gets, lists and counts choose their replicas like searches. The others read primaries.
 
 mod backup;
+mod count;
 mod cursor;
 mod export;
 mod list;
@@ -173,7 +174,7 @@ impl EntryReader {
 
         let selected = SearchScope::Namespaces(vec![namespace.clone()]);
         let context = self.context(&scope, ReadPolicy::default(), &options);
-        let count = match self.count_entries(&scope, &selected, None, &context).await {
+        let count = match self.count_entries(&scope, &selected, &context).await {
             Ok(count) => Some(count),
             Err(error) => {
                 tracing::debug!(error = error_chain(&error), "failed to count the namespace's entries");

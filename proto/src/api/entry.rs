@@ -426,6 +426,13 @@ pub struct CountEntriesRequest {
     /// Selects the entries to count. Null for all entries.
     #[serde(default)]
     pub filter: Option<Filter>,
+    /// Also count the entries for each value of `namespace`, `tags` or a path such as `metadata.lang`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group_by: Option<String>,
+    /// The number of largest groups to return. Requires `group_by`. Defaults to 20.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
+    pub limit: Option<u32>,
     /// Controls whether standbys may serve the request. Defaults to `primary`.
     #[serde(default)]
     pub consistency: Consistency,
@@ -439,6 +446,20 @@ pub struct CountEntriesRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CountResponse {
     /// The number of matching entries.
+    pub count: u64,
+    /// The largest groups, largest first. Omitted without `group_by`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups: Option<Vec<GroupCount>>,
+}
+
+/// The number of entries that have one value. An entry with an array counts for each distinct element.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct GroupCount {
+    /// A string, a number or a boolean.
+    #[cfg_attr(feature = "openapi", schema(value_type = Value))]
+    pub value: Value,
+    /// The number of matching entries that have the value.
     pub count: u64,
 }
 

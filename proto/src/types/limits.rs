@@ -74,6 +74,10 @@ pub const MAX_METADATA_ZEROS: usize = 256 * 1024;
 pub const MAX_SCHEDULE_BYTES: usize = 1_000;
 /// Maximum number of entries on one page of a listing.
 pub const MAX_PAGE_ENTRIES: u32 = 1_000;
+/// Maximum `limit` of a count with `group_by`.
+pub const MAX_COUNT_GROUPS: u32 = 1_000;
+/// Default `limit` of a count with `group_by`.
+pub const DEFAULT_COUNT_GROUPS: u32 = 20;
 /// A page ends early once its values reach this total size.
 pub const MAX_PAGE_VALUE_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum `limit` of a delete by filter.

@@ -13,6 +13,7 @@ use crate::pool::statement::SqlBuilder;
 use crate::pool::{ReservedRows, ShardError, WorkerPool};
 use crate::sql::ShardTable;
 use atoll_core::filter::Expr;
+use atoll_core::search::grouping::counts::{CountField, LabelCount};
 use atoll_core::search::plan::RowPath;
 use atoll_fairness::MemorySize;
 use atoll_proto::api::entry::{Entry, EntryId, IncludeField};
@@ -22,6 +23,9 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 
 pub(super) const NOT_EXPIRED: &str = "(expires_at is null or expires_at > now())";
+/// Counts the rows of `field_values` for each scalar that is their `field_value`, or an element of it.
+/// Returns the columns of a [`LabelCount`]. The label of any other JSON value is null.
+const COUNT_GROUPS: &str = include_str!("count_groups.sql");
 
 /// Returns the entries in `ids` that exist and match `filter`, in no particular order, and the WAL
 /// positions that `tracking` requests.
@@ -106,12 +110,8 @@ impl MemorySize for EntryCount {
 /// Counts the matching entries in `scope`, in one row.
 pub fn count<'a>(scope: &'a SearchScope, filter: Option<&'a Expr>) -> TableQuery<'a, EntryCount> {
     let statement = move |table: &ShardTable| {
-        let mut sql = SqlBuilder::new("select count(*) from ");
-        push_scope(sql.push(&table.quoted()).push(" where ").push(NOT_EXPIRED).push(" and "), scope);
-        if let Some(filter) = filter {
-            sql.push(" and ");
-            push_condition(&mut sql, filter);
-        }
+        let mut sql = SqlBuilder::new("select count(*)");
+        push_matching_rows(&mut sql, table, scope, filter);
         sql
     };
 
@@ -121,6 +121,75 @@ pub fn count<'a>(scope: &'a SearchScope, filter: Option<&'a Expr>) -> TableQuery
     };
 
     TableQuery { statement: Box::new(statement), settings: ReadSettings::with_deadline, decode: Box::new(decode) }
+}
+
+/// The groups that a shard returns.
+#[derive(Debug, Clone, Copy)]
+pub enum GroupPage<'a> {
+    /// This many of the largest groups, largest first.
+    Largest(usize),
+    /// The first `limit` groups whose labels follow `after`, in the order of their labels.
+    ByLabel { after: &'a str, limit: usize },
+}
+
+/// One group of a shard.
+#[derive(Debug)]
+pub struct ShardGroup(pub LabelCount);
+
+impl MemorySize for ShardGroup {
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.0.label.len()
+    }
+}
+
+/// Counts the matching entries in `scope` for each value of `field`.
+pub fn count_groups<'a>(
+    scope: &'a SearchScope,
+    filter: Option<&'a Expr>,
+    field: &'a CountField,
+    page: GroupPage<'a>,
+) -> TableQuery<'a, ShardGroup> {
+    let (after, order, limit) = match page {
+        GroupPage::Largest(limit) => ("", "entries desc, label", limit),
+        GroupPage::ByLabel { after, limit } => (after, "label", limit),
+    };
+
+    let statement = move |table: &ShardTable| {
+        let mut sql = SqlBuilder::new("with field_values(field_value) as (select ");
+        match field {
+            CountField::Namespace => sql.push("to_jsonb(namespace)"),
+            CountField::Tags => sql.push("to_jsonb(tags)"),
+            CountField::Metadata(path) => {
+                path.iter().fold(sql.push("metadata"), |sql, name| sql.push(" -> ").bind(name.clone()).push("::text"))
+            }
+        };
+        push_matching_rows(&mut sql, table, scope, filter);
+
+        // `offset 0` makes PostgreSQL extract the field only once per row.
+        sql.push(" offset 0) ").push(COUNT_GROUPS).push(" where label > ").bind(after.to_owned());
+        sql.push(" order by ").push(order).push(" limit ").bind(limit as i64);
+        sql
+    };
+
+    let decode = |worker: &str, _: &ShardTable, row: &Row| {
+        let invalid = |error| ShardError::from_postgres(worker, error);
+        let label = row.try_get(0).map_err(invalid)?;
+        let entries: i64 = row.try_get(1).map_err(invalid)?;
+
+        Ok(ShardGroup(LabelCount { label, entries: entries.unsigned_abs() }))
+    };
+
+    TableQuery { statement: Box::new(statement), settings: ReadSettings::with_deadline, decode: Box::new(decode) }
+}
+
+/// Appends the `from` and `where` clauses for the unexpired entries in `scope` that match `filter`.
+fn push_matching_rows(sql: &mut SqlBuilder, table: &ShardTable, scope: &SearchScope, filter: Option<&Expr>) {
+    sql.push(" from ").push(&table.quoted()).push(" where ").push(NOT_EXPIRED).push(" and ");
+    push_scope(sql, scope);
+
+    if let Some(filter) = filter {
+        push_condition(sql.push(" and "), filter);
+    }
 }
 
 /// Returns the IDs of at most `limit` matching entries of a namespace, in key order.

@@ -3,6 +3,7 @@
 mod accepted_input;
 mod browser_pages;
 mod collection_patch;
+mod count_groups;
 mod input_validation;
 mod list_across_namespaces;
 mod list_and_export;

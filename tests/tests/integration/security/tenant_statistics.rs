@@ -105,6 +105,8 @@ async fn observe(tenant: &TestClient) -> Vec<(Value, Value)> {
     for (endpoint, body) in [
         ("entries/count", json!({"prefix": "own:"})),
         ("entries/count", json!({"namespaces": ["own:1", "own:absent"]})),
+        ("entries/count", json!({"prefix": "own:", "group_by": "metadata.doc"})),
+        ("entries/count", json!({"prefix": "own:", "group_by": "namespace"})),
         ("entries/list", json!({"prefix": "own:", "order": "metadata.doc:desc", "limit": OWN_ENTRIES})),
     ] {
         let response = keyword::post(tenant, ALIAS, endpoint, &body).await.expect(200).json();
@@ -157,6 +159,7 @@ async fn check_forbidden_scopes(tenant: &TestClient) {
         assert_forbidden("entries/count", scope).await;
     }
     assert_forbidden("entries/count", json!({})).await;
+    assert_forbidden("entries/count", json!({"group_by": "namespace"})).await;
     assert_forbidden("search/explain", with(&keyword_search, json!({"prefix": "own:", "pg_plan": true}))).await;
     let like = json!({"mode": "hybrid", "prefix": "own:", "like": {"namespace": "foreign", "key": "k2"}});
     assert_forbidden("search", with(&keyword_search, like)).await;

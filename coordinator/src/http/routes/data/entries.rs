@@ -261,6 +261,8 @@ pub(crate) async fn list(
 }
 
 /// Count the entries of some namespaces, or of the collection.
+///
+/// With `group_by`, also returns the values of a field that the most entries have.
 #[utoipa::path(post, path = "/v1/collections/{c}/entries/count", tag = "entries", params(("c" = CollectionName, Path)),
     request_body = CountEntriesRequest,
     responses((status = 200, description = "The number of matching entries", body = CountResponse)))]
@@ -274,7 +276,7 @@ pub(crate) async fn count(
     let _timer = options.time_namespace(&app, Operation::Read, namespaces);
 
     let read = app.reader.count(&collection, &body.value, &options.into_read_options()).await?;
-    Ok(with_token(&read.session, Json(CountResponse { count: read.value })))
+    Ok(with_token(&read.session, read_response(&read.value).await?))
 }
 
 /// Adds the updated session token to a write's response. Reads that send this token observe the

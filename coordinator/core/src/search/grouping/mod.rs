@@ -1,4 +1,7 @@
-//! Defines the groups of a search that limits its hits per namespace or per metadata value.
+//! Defines the groups of a search that limits its hits per namespace or per metadata value. [`counts`]
+//! finds the largest groups of a count.
+
+pub mod counts;
 
 use crate::filter::parse_member_path;
 
