@@ -52,6 +52,7 @@ fn vector(components: [f32; 2]) -> Vector {
 
 fn response() -> SearchResponse {
     serde_json::from_value(json!({
+        "mode": "vector",
         "hits": [{"namespace": "a", "key": "k", "score": 1.0, "distance": 0.0, "version": 1, "value": "v",
                   "metadata": {"a": [1]},
                   "tags": ["t"], "vector": null}],

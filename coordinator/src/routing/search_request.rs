@@ -67,15 +67,17 @@ pub(crate) fn validate(
     collection_scope: &CollectionScope,
 ) -> Result<ValidatedSearch, RequestError> {
     let settings = &collection_scope.collection.settings;
-    if settings.dimensions.is_none() && request.mode != SearchMode::Keyword {
-        return Err(RequestError::invalid("", "this collection has no vectors to search; use the mode keyword"));
+    let mode = choose_mode(request, settings)?;
+    if settings.dimensions.is_none() && mode != SearchMode::Keyword {
+        let detail = "this collection has no vectors to search; send only text, for a keyword search";
+        return Err(RequestError::invalid("", detail));
     }
 
     let mut errors = Vec::new();
     let mut add_error = |pointer: &str, detail: String| errors.push(FieldError { pointer: pointer.to_owned(), detail });
 
-    check_vector_query(&mut add_error, request, settings);
-    check_text_query(&mut add_error, request, settings);
+    check_vector_query(&mut add_error, request, mode, settings);
+    check_text_query(&mut add_error, request, mode, settings);
     check_result_size(&mut add_error, request);
     let group_by = parse_grouping(&mut add_error, request);
     check_search_options(&mut add_error, request);
@@ -100,9 +102,9 @@ pub(crate) fn validate(
     let other_namespaces = request.like.iter().map(|entry| &entry.namespace).chain(request.exclude.iter().flatten());
     collection_scope.authorize_namespaces(other_namespaces)?;
 
-    let keyword = keyword_search(request, settings)?;
+    let keyword = keyword_search(request, mode, settings)?;
     Ok(ValidatedSearch {
-        mode: request.mode,
+        mode,
         text: request.text.clone(),
         keyword,
         fusion: request.fusion.unwrap_or_default(),
@@ -124,18 +126,43 @@ pub(crate) fn validate(
         group_size: request.group_size.unwrap_or(1),
         read_policy: ReadPolicy { allows_partial: request.partial.allow, ..read_policy },
         partial: request.partial,
-        cache: if request.mode == SearchMode::Vector { request.cache } else { CachePolicy::Bypass },
+        cache: if mode == SearchMode::Vector { request.cache } else { CachePolicy::Bypass },
         explain: request.explain,
         is_background: false,
     })
 }
 
+/// Returns the request's mode. The default uses every ranking that the query and the collection allow.
+fn choose_mode(request: &SearchRequest, settings: &CollectionSettings) -> Result<SearchMode, RequestError> {
+    if let Some(mode) = request.mode {
+        return Ok(mode);
+    }
+    if request.text.is_none() {
+        return Ok(SearchMode::Vector);
+    }
+    if request.vector.is_some() || request.like.is_some() {
+        return Ok(SearchMode::Hybrid);
+    }
+
+    match (&settings.embedder, &settings.text_index) {
+        (Some(_), Some(_)) => Ok(SearchMode::Hybrid),
+        (Some(_), None) => Ok(SearchMode::Vector),
+        (None, Some(_)) => Ok(SearchMode::Keyword),
+        (None, None) => Err(RequestError::invalid(
+            "/text",
+            "the collection has no embedder and no text index, so it cannot be searched by text; search by vector, \
+             or add an embedder or a text_index to its settings",
+        )),
+    }
+}
+
 /// Analyzes the text of a request whose fields are valid. Returns `None` in the mode `vector`.
 fn keyword_search(
     request: &SearchRequest,
+    mode: SearchMode,
     settings: &CollectionSettings,
 ) -> Result<Option<Arc<KeywordSearch>>, RequestError> {
-    let text_index = settings.text_index.as_ref().filter(|_| request.mode != SearchMode::Vector);
+    let text_index = settings.text_index.as_ref().filter(|_| mode != SearchMode::Vector);
     let Some((text_index, text)) = text_index.zip(request.text.as_deref()) else { return Ok(None) };
     let keyword = KeywordSearch::new(text_index, text, request.match_mode.unwrap_or_default());
 
@@ -153,9 +180,10 @@ fn keyword_search(
 fn check_vector_query(
     add_error: &mut impl FnMut(&str, String),
     request: &SearchRequest,
+    mode: SearchMode,
     settings: &CollectionSettings,
 ) {
-    let (pointer, detail) = match (request.mode, &request.vector, &request.like, &request.text) {
+    let (pointer, detail) = match (mode, &request.vector, &request.like, &request.text) {
         (SearchMode::Keyword, None, None, _) => return,
         (SearchMode::Keyword, Some(_), _, _) => ("/vector", "a keyword search takes no vector; use the mode hybrid"),
         (SearchMode::Keyword, None, Some(_), _) => ("/like", "a keyword search takes no like; use the mode hybrid"),
@@ -182,30 +210,33 @@ fn check_vector_query(
     add_error(pointer, detail.to_owned());
 }
 
-fn check_text_query(add_error: &mut impl FnMut(&str, String), request: &SearchRequest, settings: &CollectionSettings) {
+fn check_text_query(
+    add_error: &mut impl FnMut(&str, String),
+    request: &SearchRequest,
+    mode: SearchMode,
+    settings: &CollectionSettings,
+) {
     match &request.text {
         Some(text) if text.len() > limits::MAX_SEARCH_TEXT_BYTES => {
             add_error("/text", format!("text must be at most {} bytes", limits::MAX_SEARCH_TEXT_BYTES));
         }
         Some(text) if text.contains('\0') => add_error("/text", "text must not contain U+0000".to_owned()),
-        None if request.mode != SearchMode::Vector => {
+        None if mode != SearchMode::Vector => {
             add_error("/text", "the modes keyword and hybrid require text".to_owned());
         }
         Some(_) | None => {}
     }
 
-    if request.mode != SearchMode::Vector && settings.text_index.is_none() {
+    if mode != SearchMode::Vector && settings.text_index.is_none() {
         let advice = r#"add "text_index": {"language": "english"} to its settings"#;
         add_error("/mode", format!("the collection has no text index; {advice}"));
     }
-    if request.mode == SearchMode::Vector && request.match_mode.is_some() {
+    if mode == SearchMode::Vector && request.match_mode.is_some() {
         add_error("/match", "match requires the mode keyword or hybrid".to_owned());
     }
 
     match request.fusion {
-        Some(_) if request.mode != SearchMode::Hybrid => {
-            add_error("/fusion", "fusion requires the mode hybrid".to_owned())
-        }
+        Some(_) if mode != SearchMode::Hybrid => add_error("/fusion", "fusion requires the mode hybrid".to_owned()),
         Some(fusion) if !(0.0..=1.0).contains(&fusion.vector_weight) => {
             add_error("/fusion/vector_weight", "vector_weight must be 0 to 1".to_owned());
         }

@@ -15,9 +15,10 @@ crate::types::object::only_objects!(SearchRequest, PartialResultPolicy, SearchBa
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub struct SearchRequest {
-    /// The way entries are ranked. Defaults to `vector`.
-    #[serde(default)]
-    pub mode: SearchMode,
+    /// The way entries are ranked. By default, a search uses every ranking that its query and the
+    /// collection allow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mode: Option<SearchMode>,
     /// The query text. The modes `keyword` and `hybrid` require it. If the search needs a vector and
     /// has neither `vector` nor `like`, the collection's embedder computes one from this text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -217,6 +218,8 @@ impl PartialResultPolicy {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SearchResponse {
+    /// The mode that ranked the hits.
+    pub mode: SearchMode,
     /// The hits, best first. Ties are ordered by namespace, then by key.
     pub hits: Vec<Hit>,
     /// False if a shard is missing, or ran out of time and returned an approximate result.

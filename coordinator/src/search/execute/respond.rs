@@ -83,6 +83,7 @@ pub(super) fn respond(
         CachePolicy::Bypass => CacheOutcome::Bypass,
     };
     let response = SearchResponse {
+        mode: search.mode,
         hits,
         complete,
         short_reason,

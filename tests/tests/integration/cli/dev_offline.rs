@@ -31,7 +31,7 @@ async fn dev_searches_by_keyword_when_offline() {
 
     let dev = start_offline(&root, ports.first()).await;
     let found = run(&["search", "wildcats with tufted ears", "-k", "1", "--explain"]).await;
-    found.expect_stdout(&["lynx", "statistics", "wildcat"]).expect_stderr(&["so this is a keyword search"]);
+    found.expect_stdout(&["lynx", "statistics", "wildcat"]).expect_stderr(&["keyword search"]);
     let hybrid = run(&["search", "tufted ears", "--like", "noun.animal:n-01901828", "--fusion", "score"]).await;
     hybrid.expect_stdout(&["lynx"]);
     stop_dev(dev).await;

@@ -178,6 +178,7 @@ async fn check_validation(client: &TestClient) {
         ("both", &hybrid_search, json!({"fusion": {"vector_weight": -0.1}}), "/fusion/vector_weight"),
         ("vectors", &keyword_search, json!({}), "/mode"),
         ("vectors", &hybrid_search, json!({}), "/mode"),
+        ("vectors", &keyword_search, json!({"mode": null}), "/text"),
         ("words", &hybrid_search, json!({}), ""),
     ] {
         let body = with(base, extra);
@@ -186,6 +187,15 @@ async fn check_validation(client: &TestClient) {
             let problem = response.expect_problem(422, "validation-failed");
             assert!(problem["errors"][0]["pointer"].as_str().unwrap().starts_with(pointer), "{body}: {problem}");
         }
+    }
+    for (collection, base, mode) in [
+        ("both", &vector_search, "vector"),
+        ("both", &keyword_search, "keyword"),
+        ("both", &hybrid_search, "hybrid"),
+        ("words", &keyword_search, "keyword"),
+    ] {
+        let body = with(base, json!({"mode": null}));
+        assert_eq!(keyword::search(client, collection, &body).await["mode"], mode, "{collection}: {body}");
     }
     for base in [&keyword_search, &hybrid_search] {
         assert_eq!(keyword::search(client, "both", base).await["hits"], json!([]));

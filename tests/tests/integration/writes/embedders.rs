@@ -202,6 +202,9 @@ async fn check_search(client: &TestClient, server: &EmbeddingServer) {
     assert_eq!(best_key(client, "hybrid", "dog").await, "dogs");
     assert_eq!(server.take_inputs(), json!([["q: cat"], ["q: dog"]]));
 
+    let without_mode = client.post(SEARCH_PATH, &json!({"text": "dog", "namespaces": ["pets"]})).await;
+    assert_eq!(without_mode.expect(200).json()["mode"], "hybrid");
+
     assert_eq!(best_key(client, "hybrid", "cat").await, "cat");
     assert_eq!(best_key(client, "vector", "dog").await, "dogs");
     assert_eq!(best_key(client, "keyword", "fish").await, "none");

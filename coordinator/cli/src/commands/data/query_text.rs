@@ -1,10 +1,6 @@
-//! The query text of `atoll search`, and the choice of a search mode for it.
+//! The query text of `atoll search`, and the options that rank by it.
 
 use crate::commands::one_of;
-use crate::output::error::CommandError;
-use crate::output::print_stderr;
-use atoll_client::Client;
-use atoll_proto::CollectionName;
 use atoll_proto::api::text::{Fusion, FusionMethod, MatchMode, SearchMode};
 
 const MODES: &[&str] = &["vector", "keyword", "hybrid"];
@@ -20,8 +16,7 @@ pub(super) struct QueryText {
     /// Rank by vector distance, by the BM25 score of the entries' values (keyword), or by both
     /// (hybrid).
     ///
-    /// For TEXT alone, the default is vector if the collection has an embedder, and keyword
-    /// otherwise. For TEXT with a query vector, --fusion or --vector-weight, it is hybrid.
+    /// By default, the search uses every ranking that the query and the collection allow.
     #[arg(long, value_parser = one_of::<SearchMode>(MODES))]
     pub(super) mode: Option<SearchMode>,
     /// The words of TEXT that a keyword hit must have (default: any).
@@ -48,41 +43,6 @@ impl QueryText {
             method: self.fusion.unwrap_or(default.method),
             vector_weight: self.vector_weight.unwrap_or(default.vector_weight),
         })
-    }
-
-    /// Returns `--mode` or its default. `has_vector` is true if the query has a vector or an entry.
-    ///
-    /// # Errors
-    /// Fails if the default depends on the collection, and the collection cannot be read or has
-    /// neither an embedder nor a text index.
-    pub(super) async fn choose_mode(
-        &self,
-        client: &Client,
-        collection: &CollectionName,
-        has_vector: bool,
-    ) -> Result<SearchMode, CommandError> {
-        if self.mode.is_some() || self.text.is_none() {
-            return Ok(self.mode.unwrap_or_default());
-        }
-        if has_vector || self.fusion().is_some() {
-            return Ok(SearchMode::Hybrid);
-        }
-
-        // If `collection` is an alias, `name` is its target.
-        let info = client.get_collection(collection).await?;
-        let name = &info.name;
-        if info.settings.embedder.is_some() {
-            return Ok(SearchMode::Vector);
-        }
-        if info.settings.text_index.is_some() {
-            print_stderr(format_args!("collection {name} has no embedder, so this is a keyword search"));
-            return Ok(SearchMode::Keyword);
-        }
-
-        Err(CommandError::Failed(format!(
-            "collection {name} has neither an embedder nor a text index; to search it by keyword, run: atoll \
-             collection create {name} --text-index"
-        )))
     }
 }
 

@@ -174,7 +174,7 @@ impl SearchArgs {
         vector.is_some() || vector_file.is_some() || self.like.is_some() || self.like_key.is_some()
     }
 
-    /// Returns whether the coordinator has to compute the query vector from the text.
+    /// Returns whether the coordinator may have to compute the query vector from the text.
     fn needs_embedding(&self) -> bool {
         !self.has_vector() && self.query.mode != Some(SearchMode::Keyword)
     }
@@ -187,7 +187,7 @@ impl SearchArgs {
         let all_namespaces = self.namespace.is_empty() && self.prefix.is_none();
 
         Ok(SearchRequest {
-            mode: self.query.mode.unwrap_or_default(),
+            mode: self.query.mode,
             match_mode: self.query.match_mode,
             fusion: self.query.fusion(),
             text: self.query.text,
@@ -219,9 +219,7 @@ impl SearchArgs {
 }
 
 /// Runs the search and prints its hits, its plan or both.
-pub(crate) async fn run(mut args: SearchArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
-    let mode = args.query.choose_mode(client, &args.collection.collection, args.has_vector()).await?;
-    args.query.mode = Some(mode);
+pub(crate) async fn run(args: SearchArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     let split_hint = args.like.as_ref().and_then(like::suggest_other_split);
 
     let result = if args.plan_only || args.pg_plan {
@@ -405,6 +403,11 @@ pub(crate) fn format_summary(response: &SearchResponse) -> String {
         }
     }
 
+    match response.mode {
+        SearchMode::Vector => {}
+        SearchMode::Keyword => parts.push("keyword search".to_owned()),
+        SearchMode::Hybrid => parts.push("hybrid search".to_owned()),
+    }
     if response.cache == CacheOutcome::Hit {
         parts.push("from the cache".to_owned());
     }

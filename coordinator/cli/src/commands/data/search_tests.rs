@@ -1,7 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::cli::{Cli, Command};
-use atoll_client::testing::FakeCoordinator;
 use atoll_proto::api::text::{Fusion, FusionMethod};
 use clap::Parser;
 
@@ -62,25 +61,15 @@ fn options_map_to_request_fields() {
 #[test]
 fn text_options_map_to_request_fields() {
     let actual = request(&["a wild cat", "--mode", "hybrid", "--fusion", "score", "--vector", "[1]"]);
-    assert_eq!((actual.text.as_deref(), actual.mode), (Some("a wild cat"), SearchMode::Hybrid));
+    assert_eq!((actual.text.as_deref(), actual.mode), (Some("a wild cat"), Some(SearchMode::Hybrid)));
     assert_eq!(actual.fusion, Some(Fusion { method: FusionMethod::Score, vector_weight: 0.5 }));
     assert_eq!(request(&["cat", "--mode", "keyword"]).fusion, None);
 }
 
-#[tokio::test]
-async fn default_mode_depends_on_the_options_and_the_collection() {
-    let choose = async |options: &[&str], settings: &str| {
-        let info = format!(r#"{{"name":"c","state":"active","dimensions":3{settings}}}"#);
-        let (fake, args) = (FakeCoordinator::with_response(200, &info).await, args(options));
-        args.query.choose_mode(&fake.client(), &args.collection.collection, args.has_vector()).await
-    };
-    assert_eq!(choose(&["cat"], r#","embedder":"e","text_index":{}"#).await.unwrap(), SearchMode::Vector);
-    assert_eq!(choose(&["cat"], r#","text_index":{}"#).await.unwrap(), SearchMode::Keyword);
-    assert_eq!(choose(&["cat", "--like", "a:b"], "").await.unwrap(), SearchMode::Hybrid);
-    assert_eq!(choose(&["cat", "--vector-weight", "1"], "").await.unwrap(), SearchMode::Hybrid);
-    assert_eq!(choose(&["--like", "a:b"], "").await.unwrap(), SearchMode::Vector);
-    let error = choose(&["cat"], "").await.unwrap_err().to_string();
-    assert!(error.ends_with("atoll collection create c --text-index"), "{error}");
+#[test]
+fn default_mode_is_left_to_the_server() {
+    assert_eq!(request(&["cat"]).mode, None);
+    assert_eq!(request(&["cat", "--like", "a:b", "--vector-weight", "1"]).mode, None);
 }
 
 #[test]
@@ -106,6 +95,7 @@ fn table_shows_only_the_value_by_default() {
 
 fn sample_response() -> SearchResponse {
     serde_json::from_value(serde_json::json!({
+        "mode":"vector",
         "hits": [
             {"namespace":"noun.animal","key":"n-02106030","score":0.521,"distance":0.479,"version":1,
              "value":"collie: a silky-coated sheepdog\nwith a long ruff and long narrow head",

@@ -1,4 +1,4 @@
-//! Makes the sample searchable by text, and shows an example question. The question is a vector
+//! Makes the sample searchable by text, and shows an example question. The question is a hybrid
 //! search while the local embedder is serving, and a keyword search otherwise.
 
 use super::{COLLECTION, EXAMPLE_HITS, collection_name, format_example};
@@ -7,7 +7,6 @@ use crate::output::error::CommandError;
 use crate::output::print_stderr;
 use atoll_client::{Client, Error};
 use atoll_proto::api::search::SearchResponse;
-use atoll_proto::api::text::SearchMode;
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -62,7 +61,7 @@ impl TextSearchSetup<'_> {
     /// Failures are not fatal: the user may have created API keys, or dropped the collection.
     async fn apply(&self, is_serving: bool) {
         let result = match self.update_collection(is_serving).await {
-            Ok(Some(mode)) if self.shows_question => self.show_question(mode).await,
+            Ok(true) if self.shows_question => self.show_question().await,
             result => result.map(drop),
         };
         if let Err(error) = result {
@@ -70,11 +69,11 @@ impl TextSearchSetup<'_> {
         }
     }
 
-    /// Sets or removes the local embedder, and leaves any other embedder in place. Returns the mode
-    /// in which `atoll search` now searches for text, or `None` without the sample.
-    async fn update_collection(&self, is_serving: bool) -> Result<Option<SearchMode>, Error> {
+    /// Sets or removes the local embedder, and leaves any other embedder in place. Returns false
+    /// without the sample.
+    async fn update_collection(&self, is_serving: bool) -> Result<bool, Error> {
         if !self.has_sample {
-            return Ok(None);
+            return Ok(false);
         }
 
         let name = collection_name();
@@ -92,11 +91,11 @@ impl TextSearchSetup<'_> {
             self.client.put_collection(&name, &settings).await?;
         }
 
-        Ok(Some(if settings.embedder.is_some() { SearchMode::Vector } else { SearchMode::Keyword }))
+        Ok(true)
     }
 
-    async fn show_question(&self, mode: SearchMode) -> Result<(), Error> {
-        let query = json!({"text": QUESTION, "mode": mode, "k": EXAMPLE_HITS, "all": true, "include": ["value"]});
+    async fn show_question(&self) -> Result<(), Error> {
+        let query = json!({"text": QUESTION, "k": EXAMPLE_HITS, "all": true, "include": ["value"]});
         let path = format!("/v1/collections/{COLLECTION}/search");
         let response: SearchResponse = self.client.post(&path, &query).await?.json()?;
 
