@@ -350,7 +350,7 @@ mod tests {
             assert!(Cli::try_parse_from(["atoll", "rebalance", "plan", "--by", measure]).is_ok());
             assert!(Cli::try_parse_from(["atoll", "rebalance", "policy", "--by", measure]).is_ok());
         }
-        for include in data::search::INCLUDES {
+        for include in data::search::HIT_INCLUDES {
             assert!(Cli::try_parse_from(["atoll", "search", "--vector", "[1]", "--include", include]).is_ok());
         }
     }

@@ -36,8 +36,9 @@ pub fn chunk_ranges(sizes: &[usize], max_bytes: usize) -> Vec<Range<usize>> {
 
 impl MemorySize for Hit {
     fn memory_bytes(&self) -> usize {
-        let Self { namespace, key, score: _, distance: _, version: _, value, metadata, tags, vector } = self;
-        size_of::<Self>() + namespace.len() + key.len() + payload_bytes(value, metadata, tags, vector.as_ref())
+        let Self { namespace, key, created_at, updated_at, value, metadata, tags, vector, .. } = self;
+        let text_bytes = namespace.len() + key.len() + created_at.len() + updated_at.len();
+        size_of::<Self>() + text_bytes + payload_bytes(value, metadata, tags, vector.as_ref())
     }
 }
 

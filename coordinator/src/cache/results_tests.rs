@@ -55,6 +55,7 @@ fn response() -> SearchResponse {
         "mode": "vector",
         "hits": [{"namespace": "a", "key": "k", "score": 1.0, "distance": 0.0, "version": 1, "value": "v",
                   "metadata": {"a": [1]},
+                  "created_at":"2026-03-01T16:00:00.123456Z","updated_at":"2026-03-02T09:30:00.000000Z",
                   "tags": ["t"], "vector": null}],
         "complete": true, "short_reason": null,
         "coverage": {"shards": {"total": 1, "ok": 1, "failed": 0}, "failures": []},

@@ -230,7 +230,7 @@ pub struct WriteResponse {
 /// An optional entry field to return. If not requested, `vector` is omitted and the others are null.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum IncludeField {
     /// The entry's text.
     Value,
@@ -240,6 +240,10 @@ pub enum IncludeField {
     Tags,
     /// The entry's vector.
     Vector,
+    /// The time of the first write, which is always returned.
+    CreatedAt,
+    /// The time of the latest change, which is always returned.
+    UpdatedAt,
 }
 
 impl IncludeField {

@@ -260,6 +260,10 @@ pub struct Hit {
     pub distance: Option<f64>,
     /// The entry's version.
     pub version: i64,
+    /// The time of the first write (RFC 3339, UTC).
+    pub created_at: String,
+    /// The time of the latest change (RFC 3339, UTC).
+    pub updated_at: String,
     /// The entry's text. Null if it has none, or if not requested.
     pub value: Option<String>,
     /// The entry's metadata. Null if not requested.

@@ -192,7 +192,8 @@ fn malformed(worker: &str, source: impl Into<Box<dyn std::error::Error + Send + 
     ShardError::MalformedRow { worker: worker.to_owned(), source: source.into() }
 }
 
-fn format_time(worker: &str, time_value: SystemTime) -> Result<String, ShardError> {
+/// Formats a time as in RFC 3339, with microseconds.
+pub(super) fn format_time(worker: &str, time_value: SystemTime) -> Result<String, ShardError> {
     match jiff::Timestamp::try_from(time_value) {
         Ok(timestamp) => Ok(format!("{timestamp:.6}")),
         Err(error) => Err(malformed(worker, error)),

@@ -50,9 +50,14 @@ async fn rankings_reach_the_ndcg_thresholds_and_do_not_depend_on_sharding() {
     let cluster = start("scifact_unsharded", 1, 1, &corpus).await;
     let unsharded = search_all(&cluster.client(), &queries, keyword_search).await;
     for ((query, sharded), unsharded) in queries.iter().zip(&sharded).zip(&unsharded) {
-        assert_eq!(sharded["hits"], unsharded["hits"], "{}", query.text);
+        assert_eq!(ranking(sharded), ranking(unsharded), "{}", query.text);
     }
     cluster.finish(&[]).await;
+}
+
+/// Returns the key and the score of each hit. The hits' times differ between clusters.
+fn ranking(response: &Value) -> Vec<[&Value; 2]> {
+    response["hits"].as_array().unwrap().iter().map(|hit| [&hit["key"], &hit["score"]]).collect()
 }
 
 /// Starts a cluster, imports the corpus, and waits until both indexes contain all of it.

@@ -24,8 +24,10 @@ use std::num::ParseFloatError;
 pub(crate) const PROFILES: &[&str] = &["accuracy", "balanced", "speed", "auto"];
 /// Values of `--consistency`. `session` is omitted, because the CLI does not store session tokens.
 const CONSISTENCIES: &[&str] = &["primary", "eventual"];
-/// Values of `--include`.
+/// Values of `--include` for entries.
 pub(crate) const INCLUDES: &[&str] = &["value", "metadata", "tags", "vector"];
+/// Values of `--include` for hits.
+pub(crate) const HIT_INCLUDES: &[&str] = &["value", "metadata", "tags", "vector", "created_at", "updated_at"];
 
 /// The arguments of which a search needs at least one.
 const QUERY_ARGUMENTS: [&str; 5] = ["text", "vector", "vector_file", "like", "like_key"];
@@ -138,7 +140,7 @@ pub(crate) struct SearchArgs {
     filter: Option<Filter>,
     /// Comma-separated fields to return for each hit (default: value; with --json:
     /// value,metadata,tags).
-    #[arg(long, value_delimiter = ',', value_parser = one_of::<IncludeField>(INCLUDES))]
+    #[arg(long, value_delimiter = ',', value_parser = one_of::<IncludeField>(HIT_INCLUDES))]
     include: Vec<IncludeField>,
     /// Show each shard's search strategy and its reason, a timeline, and any warnings.
     #[arg(long)]
@@ -357,7 +359,18 @@ fn included_columns(hits: &[Hit], include: &[IncludeField]) -> Vec<(&'static str
         let tags = |hit: &Hit| or_dash(hit.tags.as_ref().filter(|tags| !tags.is_empty()).map(|tags| tags.join(", ")));
         columns.push(("TAGS", hits.iter().map(tags).collect()));
     }
+    if include.contains(&IncludeField::CreatedAt) {
+        columns.push(("CREATED", hits.iter().map(|hit| format_time(&hit.created_at)).collect()));
+    }
+    if include.contains(&IncludeField::UpdatedAt) {
+        columns.push(("UPDATED", hits.iter().map(|hit| format_time(&hit.updated_at)).collect()));
+    }
     columns
+}
+
+/// Removes the fraction of a second from a time in UTC.
+fn format_time(time: &str) -> String {
+    time.split_once('.').map_or_else(|| time.to_owned(), |(seconds, _)| format!("{seconds}Z"))
 }
 
 /// Divides `available` among columns with max-min fairness: the space that narrow columns do not

@@ -98,9 +98,11 @@ fn sample_response() -> SearchResponse {
         "mode":"vector",
         "hits": [
             {"namespace":"noun.animal","key":"n-02106030","score":0.521,"distance":0.479,"version":1,
+             "created_at":"2026-03-01T16:00:00.123456Z","updated_at":"2026-03-02T09:30:00.000000Z",
              "value":"collie: a silky-coated sheepdog\nwith a long ruff and long narrow head",
              "metadata":{"lang":"en","note":"herds sheep"},"tags":["dog","herding"],"vector":null},
             {"namespace":"a","key":"b","score":-1.0,"distance":null,"version":1,"value":null,
+             "created_at":"2026-03-01T16:00:00.123456Z","updated_at":"2026-03-02T09:30:00.000000Z",
              "metadata":null,"tags":null,"vector":null}],
         "complete":true,"short_reason":"fewer_matches",
         "coverage":{"shards":{"total":12,"ok":12,"failed":0},"failures":[]},
@@ -145,6 +147,8 @@ fn included_fields_get_their_own_columns() {
     let all =
         format_hits_with(&response, &[IncludeField::Value, IncludeField::Metadata, IncludeField::Tags], 0, Some(70));
     assert!(all.lines().all(|line| line.chars().count() <= 70), "{all}");
+    let times = format_hits_with(&response, &[IncludeField::UpdatedAt], 0, None);
+    assert!(times.contains("UPDATED") && times.contains("2026-03-02T09:30:00Z"), "{times}");
     let untruncated = format_hits_with(&response, &[IncludeField::Metadata], 0, None);
     assert!(untruncated.contains("{\"lang\":\"en\",\"note\":\"herds sheep\"}"), "{untruncated}");
 }

@@ -35,6 +35,8 @@ pub struct KnnRow {
 #[derive(Debug)]
 struct RowPayload {
     version: i64,
+    created_at: SystemTime,
+    updated_at: SystemTime,
     expires_at: Option<SystemTime>,
     value: Option<String>,
     /// JSON text, which is parsed only if the row becomes a hit.
@@ -93,13 +95,15 @@ mod column {
     pub(super) const NAMESPACE: usize = 2;
     pub(super) const KEY: usize = 3;
     pub(super) const VERSION: usize = 4;
-    pub(super) const EXPIRES_AT: usize = 5;
-    pub(super) const EMBEDDING: usize = 6;
-    pub(super) const VALUE: usize = 7;
-    pub(super) const METADATA: usize = 8;
-    pub(super) const TAGS: usize = 9;
+    pub(super) const CREATED_AT: usize = 5;
+    pub(super) const UPDATED_AT: usize = 6;
+    pub(super) const EXPIRES_AT: usize = 7;
+    pub(super) const EMBEDDING: usize = 8;
+    pub(super) const VALUE: usize = 9;
+    pub(super) const METADATA: usize = 10;
+    pub(super) const TAGS: usize = 11;
     /// Selected only by a grouped search.
-    pub(super) const GROUP: usize = 10;
+    pub(super) const GROUP: usize = 12;
 }
 
 impl KnnRow {
@@ -107,14 +111,14 @@ impl KnnRow {
     ///
     /// # Errors
     ///
-    /// Fails if the metadata is malformed.
+    /// Fails if the metadata or a time is malformed.
     pub fn to_hit(
         &self,
         worker: &str,
         settings: &CollectionSettings,
         is_keyword: bool,
     ) -> Result<(Hit, Option<SystemTime>), ShardError> {
-        let RowPayload { version, expires_at, value, metadata, tags, vector } = &self.payload;
+        let RowPayload { version, created_at, updated_at, expires_at, value, metadata, tags, vector } = &self.payload;
 
         let hit = Hit {
             namespace: self.namespace.clone(),
@@ -122,6 +126,8 @@ impl KnnRow {
             score: if is_keyword { -self.distance } else { score(settings.metric, self.distance) },
             distance: (!is_keyword).then_some(self.distance),
             version: *version,
+            created_at: row::format_time(worker, *created_at)?,
+            updated_at: row::format_time(worker, *updated_at)?,
             value: value.clone(),
             metadata: metadata.clone().map(|text| row::parse_metadata(worker, text)).transpose()?,
             tags: tags.clone(),
@@ -184,6 +190,8 @@ impl<'a> KnnRowDecoder<'a> {
 
         Ok(RowPayload {
             version: row.try_get(column::VERSION).map_err(classify)?,
+            created_at: row.try_get(column::CREATED_AT).map_err(classify)?,
+            updated_at: row.try_get(column::UPDATED_AT).map_err(classify)?,
             expires_at: row.try_get(column::EXPIRES_AT).map_err(classify)?,
             value: row.try_get(column::VALUE).map_err(classify)?,
             metadata: row::metadata_text(self.worker, row, column::METADATA)?,

@@ -284,7 +284,11 @@ pub(super) fn columns(sql: &mut SqlBuilder, query: &KnnQuery<'_>, table: &ShardT
     ];
 
     let group = query.group_by.map(|group_by| format!(", to_jsonb({})::text", group_value(sql, group_by)));
-    format!("namespace, key, version, expires_at, {}{}", payload.join(", "), group.unwrap_or_default())
+    format!(
+        "namespace, key, version, created_at, updated_at, expires_at, {}{}",
+        payload.join(", "),
+        group.unwrap_or_default()
+    )
 }
 
 /// Returns an expression for the value that a row shares with its group. It is null if the row is
