@@ -139,7 +139,7 @@ impl ResultCache {
             return None;
         }
 
-        debug_assert!(search.keyword.is_none(), "the cache key omits the keyword query");
+        debug_assert!(search.keyword.is_none() && !search.is_rescored(), "the key describes only a vector ranking");
 
         let counters = match &search.scope {
             SearchScope::Namespaces(namespaces) => CounterSet::for_namespaces(&collection_scope.name, namespaces),
@@ -278,10 +278,13 @@ fn cache_key(collection_scope: &CollectionScope, search: &ValidatedSearch, vecto
         // The `vector` argument replaces these fields, because it may come from `like` or `text`.
         vector: _,
         text: _,
-        // Only the mode `vector` is cached.
+        // Only the mode `vector` is cached, and only without `recency`.
         mode: _,
         keyword: _,
         fusion: _,
+        recency: _,
+        // The cache holds the fetched fields, from which each response is derived.
+        requested_fields: _,
         like,
         k,
         scope,

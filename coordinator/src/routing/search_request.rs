@@ -9,6 +9,7 @@ use atoll_core::search::bm25::KeywordSearch;
 use atoll_core::search::grouping::GroupBy;
 use atoll_core::search::merge::MergeLimits;
 use atoll_core::search::params::{SearchParams, resolve_profile};
+use atoll_core::search::rescore::recency::RecencyDecay;
 use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::api::entry::{EntryId, IncludeField};
 use atoll_proto::api::problem::FieldError;
@@ -27,6 +28,7 @@ pub(crate) struct ValidatedSearch {
     /// The query of the keyword ranking. `None` in the mode `vector`.
     pub(crate) keyword: Option<Arc<KeywordSearch>>,
     pub(crate) fusion: Fusion,
+    pub(crate) recency: Option<RecencyDecay>,
     /// The vector in the request. Recall measurement supplies its vector separately.
     pub(crate) vector: Option<Vector>,
     /// The stored entry whose vector is the query. It is excluded from the hits.
@@ -44,7 +46,10 @@ pub(crate) struct ValidatedSearch {
     pub(crate) ef: Option<u32>,
     pub(crate) exact: bool,
     pub(crate) overfetch: f64,
+    /// The fields to fetch, which include those that the search needs for itself.
     pub(crate) include: Vec<IncludeField>,
+    /// The fields to return.
+    pub(crate) requested_fields: Vec<IncludeField>,
     pub(crate) group_by: Option<GroupBy>,
     /// The maximum number of hits per group, if `group_by` is set.
     pub(crate) group_size: u32,
@@ -91,6 +96,9 @@ pub(crate) fn validate(
         }
     };
 
+    let recency = request.recency.as_ref().map(RecencyDecay::new).transpose();
+    let recency = recency.map_err(|error| errors.push(error)).unwrap_or_default();
+
     let read_policy = ReadPolicy::new(collection_scope, request.consistency, request.max_staleness_ms);
     let read_policy = read_policy.map_err(|error| errors.push(error)).unwrap_or_default();
 
@@ -103,11 +111,19 @@ pub(crate) fn validate(
     collection_scope.authorize_namespaces(other_namespaces)?;
 
     let keyword = keyword_search(request, mode, settings)?;
+    let is_cacheable = mode == SearchMode::Vector && recency.is_none();
+
+    let mut include = request.include.clone();
+    if recency.as_ref().is_some_and(RecencyDecay::reads_metadata) {
+        include.push(IncludeField::Metadata);
+    }
+
     Ok(ValidatedSearch {
         mode,
         text: request.text.clone(),
         keyword,
         fusion: request.fusion.unwrap_or_default(),
+        recency,
         vector: request.vector.clone(),
         like: request.like.clone(),
         k: request.k as usize,
@@ -121,12 +137,13 @@ pub(crate) fn validate(
         ef: request.ef.filter(|_| settings.index.kind == IndexKind::Hnsw),
         exact: request.exact,
         overfetch: request.overfetch,
-        include: sorted_unique(&request.include),
+        include: sorted_unique(&include),
+        requested_fields: sorted_unique(&request.include),
         group_by,
         group_size: request.group_size.unwrap_or(1),
         read_policy: ReadPolicy { allows_partial: request.partial.allow, ..read_policy },
         partial: request.partial,
-        cache: if mode == SearchMode::Vector { request.cache } else { CachePolicy::Bypass },
+        cache: if is_cacheable { request.cache } else { CachePolicy::Bypass },
         explain: request.explain,
         is_background: false,
     })
@@ -323,6 +340,7 @@ impl ValidatedSearch {
             text: None,
             keyword: None,
             fusion: Fusion::default(),
+            recency: None,
             vector: None,
             like,
             k,
@@ -337,6 +355,7 @@ impl ValidatedSearch {
             exact: false,
             overfetch: 2.0,
             include: Vec::new(),
+            requested_fields: Vec::new(),
             group_by: None,
             group_size: 1,
             read_policy: ReadPolicy::default(),
@@ -345,6 +364,11 @@ impl ValidatedSearch {
             explain: false,
             is_background: false,
         }
+    }
+
+    /// Returns whether the order of the hits differs from that of a single ranking.
+    pub(crate) fn is_rescored(&self) -> bool {
+        self.mode == SearchMode::Hybrid || self.recency.is_some()
     }
 
     /// Returns whether the search covers all namespaces, with no exclusions.

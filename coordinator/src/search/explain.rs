@@ -1,7 +1,7 @@
 //! Explains a search: each shard's plan and run, the phases, PostgreSQL's plans, and warnings.
 
 use super::execute::{self, ExecutionResult, RowRef, SearchContext, SearchPlan, SearchQuery, ShardBatch, ShardSearch};
-use super::{Searcher, hybrid, queries};
+use super::{Searcher, finish, queries, rescore};
 use crate::routing::error::RequestError;
 use crate::routing::fan_out::limit_per_worker;
 use crate::routing::layout::read_in_one_layout;
@@ -59,16 +59,17 @@ impl Searcher {
 
         let attempt = |scope: CollectionScope| async move {
             let context = SearchContext { searcher: self, scope: &scope, search, reader, query, started, deadline };
-            let (plan, explanation, response) = match second_query {
-                None => {
-                    let ranking = explain_ranking(&context, request).await?;
-                    (ranking.plan, ranking.explanation, ranking.result.map(|result| result.response))
-                }
-                Some(keyword) => Box::pin(explain_hybrid(&context, keyword, request)).await?,
+            let (plan, explanation, response) = if search.is_rescored() {
+                Box::pin(explain_rescored(&context, second_query, request)).await?
+            } else {
+                let ranking = explain_ranking(&context, request).await?;
+                (ranking.plan, ranking.explanation, ranking.result.map(|result| result.response))
             };
 
-            let session = reader.session_token().encode();
-            let answer = response.map(|response| SearchResponse { session, ..response });
+            let answer = match response {
+                Some(response) => Some(finish::finish(&context, response).await?),
+                None => None,
+            };
             Ok::<_, RequestError>(ExplainResponse { plan, catalog_version: scope.routing.version, explanation, answer })
         };
 
@@ -76,26 +77,34 @@ impl Searcher {
     }
 }
 
-/// Explains both rankings of a hybrid search, and fuses their results if the search runs.
-async fn explain_hybrid(
+/// Explains the one or two rankings of a rescored search, and rescores their hits if the search runs.
+async fn explain_rescored(
     context: &SearchContext<'_>,
-    keyword: SearchQuery<'_>,
+    keyword: Option<SearchQuery<'_>>,
     request: &ExplainRequest,
 ) -> Result<(PlanSummary, SearchExplanation, Option<SearchResponse>), RequestError> {
-    let mut fuser = hybrid::Fuser::default();
+    let mut rescorer = rescore::Rescorer::default();
 
     loop {
-        let search = &fuser.next_search(context.search);
-        let by_vector = SearchContext { search, ..*context };
-        let by_keyword = SearchContext { query: keyword, ..by_vector };
-        let (vector, keyword) =
-            try_join(explain_ranking(&by_vector, request), explain_ranking(&by_keyword, request)).await?;
+        let search = &rescorer.next_search(context.search);
+        let by_query = SearchContext { search, ..*context };
+        let by_keyword = async {
+            let Some(query) = keyword else { return Ok(None) };
+            explain_ranking(&SearchContext { query, ..by_query }, request).await.map(Some)
+        };
+        let (first, keyword) = try_join(explain_ranking(&by_query, request), by_keyword).await?;
 
-        let plan = hybrid::combine_plans(vector.plan, &keyword.plan);
-        let explanation = hybrid::combine_explanations(vector.explanation, keyword.explanation);
-        let fused = vector.result.zip(keyword.result).map(|(vector, keyword)| fuser.fuse(context, vector, keyword));
-        if fused.as_ref().is_none_or(|fused| !fused.lacks_groups) {
-            return Ok((plan, explanation, fused.map(|fused| fused.response)));
+        let ExplainedRanking { mut plan, mut explanation, result } = first;
+        let mut keyword_result = None;
+        if let Some(keyword) = keyword {
+            plan = rescore::combine_plans(plan, &keyword.plan);
+            explanation = rescore::combine_explanations(explanation, keyword.explanation);
+            keyword_result = keyword.result;
+        }
+
+        let rescored = result.map(|first| rescorer.rescore(context, first, keyword_result));
+        if rescored.as_ref().is_none_or(|rescored| !rescored.lacks_groups) {
+            return Ok((plan, explanation, rescored.map(|rescored| rescored.response)));
         }
     }
 }

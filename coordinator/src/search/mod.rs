@@ -1,13 +1,14 @@
 //! The search path: fans a vector or keyword query out to the shards and merges their results.
 //!
 //! [`Searcher`] validates the request and consults the result cache. `execute` runs the phases,
-//! `hybrid` fuses two rankings, and `samples` estimates filter selectivity for the planner.
-//! See `docs/explanation/search.md`.
+//! `rescore` fuses two rankings and applies `recency`, `finish` derives the returned fields, and
+//! `samples` estimates filter selectivity for the planner. See `docs/explanation/search.md`.
 
 mod execute;
 mod explain;
-mod hybrid;
+mod finish;
 mod like;
+mod rescore;
 mod sample_cache;
 mod samples;
 mod statistics;
@@ -72,7 +73,7 @@ pub struct SearcherDeps {
 /// The result of [`Searcher::search`].
 pub(crate) struct SearchOutput {
     pub(crate) response: SearchResponse,
-    /// `None` if the result came from the cache, or if the mode is not `vector`.
+    /// `None` if the result came from the cache, or if it is not a plain vector ranking.
     pub(crate) executed: Option<ExecutedSearch>,
 }
 
@@ -128,14 +129,15 @@ impl Searcher {
         let context =
             SearchContext { searcher: self, scope: &scope, search: &search, reader: &reader, query, started, deadline };
 
-        let (SearchQuery::Vector(query_vector), None) = (query, second_query) else {
-            // Every write in the scope changes the BM25 scores, so these results are not cached.
-            let response = match second_query {
-                Some(keyword) => Box::pin(hybrid::search(&context, keyword)).await?,
-                None => Box::pin(execute::search_with_restart(&context)).await?.response,
+        let (SearchQuery::Vector(query_vector), false) = (query, search.is_rescored()) else {
+            // These results are not cached, because they also depend on entries other than their hits.
+            let response = if search.is_rescored() {
+                Box::pin(rescore::search(&context, second_query)).await?
+            } else {
+                Box::pin(execute::search_with_restart(&context)).await?.response
             };
 
-            let response = SearchResponse { session: reader.session_token().encode(), ..response };
+            let response = finish::finish(&context, response).await?;
             return Ok(SearchOutput { response, executed: None });
         };
 
@@ -144,7 +146,7 @@ impl Searcher {
             && let Some(response) =
                 self.cache.get(lookup, session, started, deadline).instrument(traces::phase("cache")).await
         {
-            let response = SearchResponse { session: reader.session_token().encode(), ..response };
+            let response = finish::finish(&context, response).await?;
             return Ok(SearchOutput { response, executed: None });
         }
 
@@ -161,7 +163,7 @@ impl Searcher {
             self.cache.insert(entry, &outcome.response, outcome.expires_at);
         }
 
-        let response = SearchResponse { session: reader.session_token().encode(), ..outcome.response };
+        let response = finish::finish(&context, outcome.response).await?;
         let executed = vector.map(|vector| ExecutedSearch { scope, search, vector });
         Ok(SearchOutput { response, executed })
     }

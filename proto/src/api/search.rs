@@ -8,7 +8,7 @@ use crate::types::limits;
 use crate::{CatalogVersion, Namespace, StoredMetadata, Vector};
 use serde::{Deserialize, Deserializer, Serialize};
 
-crate::types::object::only_objects!(SearchRequest, PartialResultPolicy, SearchBatchRequest);
+crate::types::object::only_objects!(SearchRequest, Recency, PartialResultPolicy, SearchBatchRequest);
 
 /// Body of `POST …/search`: a vector, keyword or hybrid query.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -30,6 +30,9 @@ pub struct SearchRequest {
     /// The way the mode `hybrid` combines its two rankings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fusion: Option<Fusion>,
+    /// Prefer recent entries among the best 100 hits of each ranking.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recency: Option<Recency>,
     /// The query vector. The mode `vector` takes exactly one of `vector`, `like` and `text`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vector: Option<Vector>,
@@ -118,6 +121,28 @@ impl SearchRequest {
 
     fn default_overfetch() -> f64 {
         2.0
+    }
+}
+
+/// Lowers a hit's score by the fraction `weight × (1 − 0.5^(age / half_life_seconds))`. The age is
+/// measured from the newest hit.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(remote = "Self", deny_unknown_fields, default)]
+pub struct Recency {
+    /// The entry's time: `created_at`, `updated_at` (default) or a path such as `metadata.date`.
+    pub field: String,
+    /// The age at which a hit loses half of `weight`. Defaults to 604,800, which is a week.
+    #[cfg_attr(feature = "openapi", schema(exclusive_minimum = 0))]
+    pub half_life_seconds: f64,
+    /// The fraction of its score that a very old hit loses, 0 to 1. Defaults to 0.3.
+    #[cfg_attr(feature = "openapi", schema(minimum = 0, maximum = 1))]
+    pub weight: f64,
+}
+
+impl Default for Recency {
+    fn default() -> Self {
+        Self { field: "updated_at".to_owned(), half_life_seconds: 604_800.0, weight: 0.3 }
     }
 }
 
@@ -253,8 +278,10 @@ pub struct Hit {
     pub key: String,
     /// The relevance, where higher is better. In a vector search, it is 1 - distance for `cosine`,
     /// the inner product for `dot`, and 1 / (1 + distance) for `l2`. It is the BM25 score in a
-    /// keyword search, and the fused score in a hybrid search.
+    /// keyword search, and the fused score from 0 to 1 in a hybrid search. `recency` lowers it.
     pub score: f64,
+    /// The parts that add up to `score`. Null unless the search is hybrid or has `recency`.
+    pub score_parts: Option<ScoreParts>,
     /// The distance to the query, as defined by the metric's pgvector operator. Lower is better.
     /// Null for a hit that only the keyword ranking found.
     pub distance: Option<f64>,
@@ -273,6 +300,18 @@ pub struct Hit {
     pub tags: Option<Vec<String>>,
     /// The entry's vector. Null if it has none, or if not requested.
     pub vector: Option<Vector>,
+}
+
+/// The parts that add up to a hit's score.
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ScoreParts {
+    /// The vector ranking's part. Null if that ranking did not contribute.
+    pub vector: Option<f64>,
+    /// The keyword ranking's part. Null if that ranking did not contribute.
+    pub keyword: Option<f64>,
+    /// The loss through the entry's age, which is 0 or negative. Null without `recency`.
+    pub recency: Option<f64>,
 }
 
 /// The reason why a search returned fewer than `k` hits.

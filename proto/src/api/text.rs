@@ -167,12 +167,12 @@ impl Default for Fusion {
 }
 
 /// The formula for a hit's score in a hybrid search. The score is the weighted sum over both
-/// rankings.
+/// rankings, from 0 to 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum FusionMethod {
-    /// Reciprocal rank fusion: a ranking contributes 1 / (60 + rank).
+    /// Reciprocal rank fusion: a ranking contributes 61 / (60 + rank).
     #[default]
     Rrf,
     /// A ranking contributes its score, scaled so that its hits span 0 to 1.

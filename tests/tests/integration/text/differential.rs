@@ -232,7 +232,11 @@ async fn check_fusion(client: &TestClient) {
         assert!(!expected.is_empty() && hits(&response).len() == expected.len(), "{body}: {response}");
         for (hit, expected) in hits(&response).iter().zip(&expected) {
             assert!((score(hit) - score(expected)).abs() < 1e-9, "{body}: {hit} instead of {expected}");
-            assert_eq!(*hit, with(expected, json!({"score": hit["score"]})), "{body}");
+            let scores = json!({"score": hit["score"], "score_parts": hit["score_parts"]});
+            assert_eq!(*hit, with(expected, scores), "{body}");
+
+            let parts: f64 = hit["score_parts"].as_object().unwrap().values().filter_map(Value::as_f64).sum();
+            assert!((0.0..=1.0).contains(&score(hit)) && (score(hit) - parts).abs() < 1e-12, "{body}: {hit}");
             keyword_only_hits += usize::from(hit["distance"].is_null());
         }
     }
@@ -264,9 +268,9 @@ fn fuse(by_vector: &[Value], by_keyword: &[Value], fusion: &Value) -> Vec<Value>
         let (best, worst) = (score(&ranking[0]), score(ranking.last().unwrap()));
         for (position, hit) in ranking.iter().enumerate() {
             let contribution = if fusion["method"] == "score" {
-                weight * ((score(hit) - worst) / (best - worst))
+                weight * ((score(hit) - worst) / (best - worst)).max(1e-12)
             } else {
-                weight / (61.0 + position as f64)
+                weight * (61.0 / (61.0 + position as f64))
             };
             let id = (hit["namespace"].as_str().unwrap(), hit["key"].as_str().unwrap());
             let sum = fused.entry(id).or_insert_with(|| with(hit, json!({"score": 0.0})));
@@ -278,7 +282,7 @@ fn fuse(by_vector: &[Value], by_keyword: &[Value], fusion: &Value) -> Vec<Value>
         for (position, hit) in ranking.iter().enumerate().skip(FUSED_DEPTH) {
             let id = (hit["namespace"].as_str().unwrap(), hit["key"].as_str().unwrap());
             let best = fused.entry(id).or_insert_with(|| with(hit, json!({"score": 0.0})));
-            best["score"] = json!(score(best).max(weight / (61.0 + position as f64)));
+            best["score"] = json!(score(best).max(weight * (61.0 / (61.0 + position as f64))));
 
             if !hit["distance"].is_null() {
                 best["distance"] = hit["distance"].clone();

@@ -1,4 +1,5 @@
-//! Verifies that consecutive pages of a hybrid search neither repeat nor skip hits.
+//! Verifies that consecutive pages of a hybrid search, and of a search with `recency`, neither
+//! repeat nor skip hits.
 
 #![allow(clippy::unwrap_used)]
 
@@ -28,10 +29,13 @@ async fn pages_form_one_ranking() {
     keyword::wait_until_indexed(&client, &collection, "topic0").await;
 
     let query = json!({"mode": "hybrid", "text": "topic0 w1x w2x", "vector": centers[0], "namespaces": ["pages"]});
+    let recency = json!({"field": "metadata.at", "half_life_seconds": 100, "weight": 0.9});
     for options in [
         json!({"target_recall": 1.0}),
         json!({"target_recall": 1.0, "fusion": {"method": "score", "vector_weight": 0.8}}),
         json!({"exact": true}),
+        json!({"exact": true, "recency": recency, "fusion": {"vector_weight": 0.8}}),
+        json!({"exact": true, "recency": recency, "mode": "vector", "text": null}),
     ] {
         let body = with(&query, options);
         let hits = read_pages(&client, &collection, &body, 20, 200).await;
@@ -54,7 +58,7 @@ fn entry(number: usize, centers: &[Vec<f32>], rng: &mut SeededRng) -> Value {
     let value = format!("topic{topic} {}", words.join(" "));
 
     json!({"namespace": "pages", "key": number.to_string(), "value": value, "vector": vector,
-        "metadata": {"doc": topic}})
+        "metadata": {"doc": topic, "at": number * 7 % 1_000}})
 }
 
 /// Returns the first `total` hits, read in pages. Asserts that one search returns them in the same order.

@@ -5,5 +5,6 @@ mod attribute_index;
 mod differential;
 mod hybrid_pages;
 mod languages_and_settings;
+mod recency;
 mod scifact;
 mod value_filters;

@@ -12,6 +12,7 @@ mod like;
 pub(crate) mod namespace;
 mod query_text;
 pub(crate) mod recall;
+mod recency;
 pub(crate) mod restore;
 mod restore_catalog;
 pub(crate) mod search;

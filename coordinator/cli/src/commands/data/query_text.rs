@@ -46,7 +46,7 @@ impl QueryText {
     }
 }
 
-fn parse_weight(text: &str) -> Result<f64, String> {
+pub(super) fn parse_weight(text: &str) -> Result<f64, String> {
     let weight = text.parse().ok().filter(|weight| (0.0..=1.0).contains(weight));
     weight.ok_or_else(|| "expected a number from 0 to 1".to_owned())
 }

@@ -2,6 +2,7 @@
 
 use super::like;
 use super::query_text::QueryText;
+use super::recency::RecencyOptions;
 use super::vector_input::VectorInput;
 use crate::commands::{CollectionSelector, connection, one_of};
 use crate::output::error::CommandError;
@@ -41,6 +42,7 @@ The search fails if a shard that it needs is unavailable.
 Examples:
   atoll search \"a wild cat with a short tail\"
   atoll search \"tufted ears\" --mode hybrid --fusion score --vector-weight 0.7
+  atoll search \"where does Ada live?\" --recency-half-life 30d --include value,updated_at
   atoll search --like noun.animal:n-01901828 -k 5
   atoll search --vector-file query.json --namespace team-a:notes --namespace team-b:notes
   atoll search --vector '[0.1, 0.2, 0.3]' --collection points --prefix team-a: --exclude team-a:old
@@ -55,6 +57,8 @@ Examples:
 pub(crate) struct SearchArgs {
     #[command(flatten)]
     query: QueryText,
+    #[command(flatten)]
+    recency: RecencyOptions,
     #[command(flatten)]
     collection: CollectionSelector,
     #[command(flatten)]
@@ -122,7 +126,7 @@ pub(crate) struct SearchArgs {
     /// Omit hits that score below this value. A higher score means more similar.
     ///
     /// The score is `1 - distance` for cosine, `1 / (1 + distance)` for l2, and the inner product
-    /// for dot. A keyword search has BM25 scores, and a hybrid search has fused scores.
+    /// for dot. A keyword search has BM25 scores, and a hybrid search has fused scores from 0 to 1.
     #[arg(long, value_name = "SCORE", allow_negative_numbers = true, value_parser = parse_finite)]
     min_score: Option<f64>,
     /// Return only entries that match this filter, in the JSON syntax of the HTTP API (see the
@@ -142,7 +146,8 @@ pub(crate) struct SearchArgs {
     /// value,metadata,tags).
     #[arg(long, value_delimiter = ',', value_parser = one_of::<IncludeField>(HIT_INCLUDES))]
     include: Vec<IncludeField>,
-    /// Show each shard's search strategy and its reason, a timeline, and any warnings.
+    /// Show the parts of each score, each shard's search strategy and its reason, a timeline, and any
+    /// warnings.
     #[arg(long)]
     explain: bool,
     /// With --explain: show the plan without running the search.
@@ -192,6 +197,7 @@ impl SearchArgs {
             mode: self.query.mode,
             match_mode: self.query.match_mode,
             fusion: self.query.fusion(),
+            recency: self.recency.into_recency(),
             text: self.query.text,
             vector: self.vector.read(self.vector_row)?,
             like,
@@ -307,7 +313,10 @@ pub(crate) fn format_hits(response: &SearchResponse, width: Option<usize>) -> St
 /// Formats the hits as a table of rank, score, namespace, key and the `include` fields. These
 /// fields are truncated to fit `width` columns, unless that is `None`. Ranks start after `offset`.
 fn format_hits_with(response: &SearchResponse, include: &[IncludeField], offset: u32, width: Option<usize>) -> String {
-    let columns = included_columns(&response.hits, include);
+    let mut columns = included_columns(&response.hits, include);
+    if response.explain.is_some() && response.hits.iter().any(|hit| hit.score_parts.is_some()) {
+        columns.push(("PARTS", response.hits.iter().map(format_score_parts).collect()));
+    }
     let widths = fit_columns(&response.hits, &columns, width);
 
     let rows = response.hits.iter().enumerate().map(|(position, hit)| {
@@ -366,6 +375,16 @@ fn included_columns(hits: &[Hit], include: &[IncludeField]) -> Vec<(&'static str
         columns.push(("UPDATED", hits.iter().map(|hit| format_time(&hit.updated_at)).collect()));
     }
     columns
+}
+
+/// Formats the parts of a hit's score, such as `vector 0.50, keyword 0.49`.
+fn format_score_parts(hit: &Hit) -> String {
+    let parts = hit.score_parts.unwrap_or_default();
+    let named = [("vector", parts.vector), ("keyword", parts.keyword), ("recency", parts.recency)];
+    let texts: Vec<String> =
+        named.into_iter().filter_map(|(name, part)| Some(format!("{name} {:.2}", part?))).collect();
+
+    texts.join(", ")
 }
 
 /// Removes the fraction of a second from a time in UTC.

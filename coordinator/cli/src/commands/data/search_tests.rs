@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use crate::cli::{Cli, Command};
+use atoll_proto::api::search::Recency;
 use atoll_proto::api::text::{Fusion, FusionMethod};
 use clap::Parser;
 
@@ -64,6 +65,16 @@ fn text_options_map_to_request_fields() {
     assert_eq!((actual.text.as_deref(), actual.mode), (Some("a wild cat"), Some(SearchMode::Hybrid)));
     assert_eq!(actual.fusion, Some(Fusion { method: FusionMethod::Score, vector_weight: 0.5 }));
     assert_eq!(request(&["cat", "--mode", "keyword"]).fusion, None);
+}
+
+#[test]
+fn any_recency_option_turns_on_recency() {
+    assert_eq!(request(&["cat"]).recency, None);
+    assert_eq!(request(&["cat", "--recency"]).recency, Some(Recency::default()));
+
+    let options = ["cat", "--recency-field", "metadata.at", "--recency-half-life", "2h", "--recency-weight", "0.5"];
+    let expected = Recency { field: "metadata.at".to_owned(), half_life_seconds: 7_200.0, weight: 0.5 };
+    assert_eq!(request(&options).recency, Some(expected));
 }
 
 #[test]

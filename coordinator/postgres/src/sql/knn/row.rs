@@ -124,6 +124,7 @@ impl KnnRow {
             namespace: self.namespace.clone(),
             key: self.key.clone(),
             score: if is_keyword { -self.distance } else { score(settings.metric, self.distance) },
+            score_parts: None,
             distance: (!is_keyword).then_some(self.distance),
             version: *version,
             created_at: row::format_time(worker, *created_at)?,
