@@ -1,9 +1,10 @@
 //! The analyzer of one collection.
 
 use crate::document::Document;
+use crate::highlight::Excerpt;
 use crate::query::ParsedQuery;
 use crate::tokenizer::Tokenizer;
-use atoll_proto::api::text::{MatchMode, TextField, TextIndexSettings};
+use atoll_proto::api::text::{Highlight, MatchMode, TextField, TextIndexSettings};
 use atoll_proto::internal::index::AnalyzerId;
 use atoll_proto::types::json::PlainJson;
 use atoll_proto::types::limits::MAX_INDEXED_TEXT_CHARS;
@@ -14,13 +15,14 @@ use serde_json::Value;
 pub struct Analyzer {
     id: AnalyzerId,
     tokenizer: Tokenizer,
-    fields: Vec<TextField>,
+    /// Each field with its name in the settings.
+    fields: Vec<(String, TextField)>,
 }
 
 impl Analyzer {
     /// Creates the analyzer of a text index. Invalid fields, which the catalog rejects, are ignored.
     pub fn new(settings: &TextIndexSettings) -> Self {
-        let fields = settings.fields.iter().filter_map(|field| TextField::parse(field).ok());
+        let fields = settings.fields.iter().filter_map(|name| Some((name.clone(), TextField::parse(name).ok()?)));
 
         Self { id: Self::id_for(settings), tokenizer: Tokenizer::new(settings), fields: fields.collect() }
     }
@@ -36,7 +38,7 @@ impl Analyzer {
 
     /// Returns true if [`Self::analyze_entry`] reads the metadata.
     pub fn reads_metadata(&self) -> bool {
-        self.fields.iter().any(|field| *field != TextField::Value)
+        self.fields.iter().any(|(_, field)| *field != TextField::Value)
     }
 
     /// Returns the terms of an entry's indexed fields. `metadata` is JSON text.
@@ -44,20 +46,11 @@ impl Analyzer {
     /// Only the first [`MAX_INDEXED_TEXT_CHARS`] characters of each string are read. Metadata that
     /// cannot be parsed has no terms.
     pub fn analyze_entry(&self, value: Option<&str>, metadata: Option<&str>) -> Document {
-        let metadata = metadata.filter(|_| self.reads_metadata());
-        let metadata = metadata.and_then(|json| serde_json::from_str::<PlainJson<Value>>(json).ok());
-
         let mut document = Document::default();
-        for field in &self.fields {
-            match (field, &metadata) {
-                (TextField::Value, _) => self.add_text(value.unwrap_or_default(), &mut document),
-                (TextField::Metadata(path), Some(PlainJson(metadata))) => {
-                    let member = path.iter().try_fold(metadata, |parent, name| parent.get(name));
-                    self.add_json(member.unwrap_or(&Value::Null), &mut document);
-                }
-                (TextField::Metadata(_), None) => {}
-            }
-        }
+        self.for_each_text(value, metadata, &mut |_, text| {
+            document.push_gap();
+            self.tokenizer.tokenize(indexed_part(text), |token| document.push(token));
+        });
 
         document
     }
@@ -67,23 +60,57 @@ impl Analyzer {
         ParsedQuery::parse(&self.tokenizer, text, mode)
     }
 
-    /// Adds all strings and numbers in `json`.
-    fn add_json(&self, json: &Value, document: &mut Document) {
-        match json {
-            Value::String(text) => self.add_text(text, document),
-            Value::Number(number) => self.add_text(&number.to_string(), document),
-            Value::Array(elements) => elements.iter().for_each(|element| self.add_json(element, document)),
-            Value::Object(members) => members.values().for_each(|member| self.add_json(member, document)),
-            Value::Null | Value::Bool(_) => {}
+    /// Returns the excerpt of an entry's indexed fields that has the most terms of `query`. Without a match,
+    /// it is the start of the first text. Returns `None` if the fields have no text.
+    pub fn highlight(&self, query: &ParsedQuery, value: Option<&str>, metadata: Option<&str>) -> Option<Highlight> {
+        let mut best: Option<Excerpt> = None;
+        self.for_each_text(value, metadata, &mut |field, text| {
+            if text.trim().is_empty() {
+                return;
+            }
+
+            let mut excerpt = Excerpt::find(&self.tokenizer, &query.terms, field, indexed_part(text));
+            excerpt.highlight.truncated_end |= indexed_part(text).len() < text.len();
+            if best.as_ref().is_none_or(|best| excerpt.quality > best.quality) {
+                best = Some(excerpt);
+            }
+        });
+
+        best.map(|excerpt| excerpt.highlight)
+    }
+
+    /// Calls `visit` with the field's name and the text of each string and number in the indexed fields.
+    fn for_each_text(&self, value: Option<&str>, metadata: Option<&str>, visit: &mut impl FnMut(&str, &str)) {
+        let metadata = metadata.filter(|_| self.reads_metadata());
+        let metadata = metadata.and_then(|json| serde_json::from_str::<PlainJson<Value>>(json).ok());
+
+        for (field_name, field) in &self.fields {
+            match (field, &metadata) {
+                (TextField::Value, _) => visit(field_name, value.unwrap_or_default()),
+                (TextField::Metadata(path), Some(PlainJson(metadata))) => {
+                    let member = path.iter().try_fold(metadata, |parent, name| parent.get(name));
+                    visit_json(member.unwrap_or(&Value::Null), &mut |text| visit(field_name, text));
+                }
+                (TextField::Metadata(_), None) => {}
+            }
         }
     }
+}
 
-    fn add_text(&self, text: &str, document: &mut Document) {
-        let end = text.char_indices().nth(MAX_INDEXED_TEXT_CHARS).map_or(text.len(), |(offset, _)| offset);
-
-        document.push_gap();
-        self.tokenizer.tokenize(&text[..end], |token| document.push(token));
+/// Calls `visit` for all strings and numbers in `json`.
+fn visit_json(json: &Value, visit: &mut impl FnMut(&str)) {
+    match json {
+        Value::String(text) => visit(text),
+        Value::Number(number) => visit(&number.to_string()),
+        Value::Array(elements) => elements.iter().for_each(|element| visit_json(element, visit)),
+        Value::Object(members) => members.values().for_each(|member| visit_json(member, visit)),
+        Value::Null | Value::Bool(_) => {}
     }
+}
+
+fn indexed_part(text: &str) -> &str {
+    let end = text.char_indices().nth(MAX_INDEXED_TEXT_CHARS).map_or(text.len(), |(offset, _)| offset);
+    &text[..end]
 }
 
 #[cfg(test)]

@@ -28,6 +28,7 @@
 mod analyzer;
 mod document;
 mod escapes;
+mod highlight;
 mod normalize;
 mod phrase;
 mod query;

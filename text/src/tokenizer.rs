@@ -8,6 +8,7 @@ use frostem::Stemmer;
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt;
+use std::ops::Range;
 use unicode_segmentation::UnicodeSegmentation;
 
 /// A longer word is cut to this length, which bounds the cost of normalizing and stemming it.
@@ -248,6 +249,29 @@ impl fmt::Debug for Tokenizer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tokenizer").field("language", &self.language).finish_non_exhaustive()
     }
+}
+
+/// Returns the bytes of each position to which [`Tokenizer::tokenize`] assigns tokens. `text` must not
+/// have escapes.
+pub(crate) fn position_ranges(text: &str) -> Vec<Range<usize>> {
+    let mut ranges = Vec::new();
+
+    for run in runs(text) {
+        let run_start = run.end - run.text.len();
+        let starts: Vec<usize> = match run.script {
+            Script::Spaced => {
+                let parts = identifier_parts(truncate(run.text));
+                let later_parts = parts.iter().take(MAX_WORD_WIDTH as usize).skip(1);
+                std::iter::once(0).chain(later_parts.map(|part| part.start)).collect()
+            }
+            Script::Unspaced => run.text.grapheme_indices(true).map(|(offset, _)| offset).collect(),
+        };
+
+        let ends = starts.iter().copied().skip(1).chain([run.text.len()]);
+        ranges.extend(starts.iter().zip(ends).map(|(start, end)| run_start + start..run_start + end));
+    }
+
+    ranges
 }
 
 /// Emits each character and each pair of neighbours. A pair can span a line break, because such

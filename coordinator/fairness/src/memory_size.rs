@@ -36,9 +36,13 @@ pub fn chunk_ranges(sizes: &[usize], max_bytes: usize) -> Vec<Range<usize>> {
 
 impl MemorySize for Hit {
     fn memory_bytes(&self) -> usize {
-        let Self { namespace, key, created_at, updated_at, value, metadata, tags, vector, .. } = self;
+        let Self { namespace, key, created_at, updated_at, value, metadata, tags, vector, highlight, .. } = self;
         let text_bytes = namespace.len() + key.len() + created_at.len() + updated_at.len();
-        size_of::<Self>() + text_bytes + payload_bytes(value, metadata, tags, vector.as_ref())
+        let highlight_bytes = highlight.as_ref().map_or(0, |highlight| {
+            highlight.field.len() + highlight.text.len() + size_of_val(highlight.matches.as_slice())
+        });
+
+        size_of::<Self>() + text_bytes + highlight_bytes + payload_bytes(value, metadata, tags, vector.as_ref())
     }
 }
 

@@ -285,6 +285,7 @@ fn cache_key(collection_scope: &CollectionScope, search: &ValidatedSearch, vecto
         recency: _,
         // The cache holds the fetched fields, from which each response is derived.
         requested_fields: _,
+        highlight: _,
         like,
         k,
         scope,

@@ -2,7 +2,7 @@
 
 use super::page_merger::{MergedPage, PageMerger};
 use super::scatter::{MAX_CONCURRENT_BATCHES, ShardQuery};
-use super::{EntryReader, ReadContext, ReadOptions, SessionRead};
+use super::{EntryReader, ReadContext, ReadOptions, SessionRead, check_include};
 use crate::routing::error::RequestError;
 use crate::routing::layout::read_in_one_layout;
 use crate::routing::namespace_selection;
@@ -37,6 +37,7 @@ impl EntryReader {
             let detail = format!("limit must be 1 to {}, got {}", limits::MAX_PAGE_ENTRIES, request.limit);
             return Err(RequestError::invalid("/limit", detail));
         }
+        check_include(&request.include)?;
 
         let order = &parse_order(&request.order).map_err(|detail| RequestError::invalid("/order", detail))?;
         let selected = &parse_scope(namespace.as_ref(), namespaces.as_deref(), prefix.as_deref(), *all)?

@@ -26,7 +26,7 @@ use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_postgres::pool::{ShardError, WorkerPools};
 use atoll_postgres::sql::knn::SearchScope;
 use atoll_postgres::sql::{LsnTracking, ReadOutput, read};
-use atoll_proto::api::entry::{Entry, EntryId, GetEntriesRequest};
+use atoll_proto::api::entry::{Entry, EntryId, GetEntriesRequest, IncludeField};
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionName, Namespace, ShardId, error_chain};
 pub use backup::BackupItem;
@@ -112,6 +112,7 @@ impl EntryReader {
             let detail = format!("expected at most {} IDs, got {count}", limits::MAX_BATCH_ENTRIES);
             return Err(RequestError::invalid("/ids", detail));
         }
+        check_include(&request.include)?;
 
         let scope = CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?;
         let policy = ReadPolicy::new(&scope, request.consistency, request.max_staleness_ms)?;
@@ -197,6 +198,15 @@ impl EntryReader {
 
         ReadContext { replicas, latency: &self.latency, deadline: options.deadline }
     }
+}
+
+/// Rejects the field that only a hit has.
+fn check_include(include: &[IncludeField]) -> Result<(), RequestError> {
+    if include.contains(&IncludeField::Highlight) {
+        return Err(RequestError::invalid("/include", "only a search can include highlight"));
+    }
+
+    Ok(())
 }
 
 impl ReadContext<'_> {

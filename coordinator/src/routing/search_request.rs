@@ -14,7 +14,7 @@ use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::api::entry::{EntryId, IncludeField};
 use atoll_proto::api::problem::FieldError;
 use atoll_proto::api::search::{CachePolicy, PartialResultPolicy, SearchProfile, SearchRequest};
-use atoll_proto::api::text::{Fusion, SearchMode};
+use atoll_proto::api::text::{Fusion, MatchMode, SearchMode};
 use atoll_proto::internal::index::Phrase;
 use atoll_proto::types::limits;
 use atoll_proto::{CollectionSettings, IndexKind, Metric, Namespace, Vector};
@@ -27,6 +27,8 @@ pub(crate) struct ValidatedSearch {
     pub(crate) text: Option<String>,
     /// The query of the keyword ranking. `None` in the mode `vector`.
     pub(crate) keyword: Option<Arc<KeywordSearch>>,
+    /// The query whose words are highlighted. `None` unless the request includes `highlight`.
+    pub(crate) highlight: Option<Arc<KeywordSearch>>,
     pub(crate) fusion: Fusion,
     pub(crate) recency: Option<RecencyDecay>,
     /// The vector in the request. Recall measurement supplies its vector separately.
@@ -111,10 +113,16 @@ pub(crate) fn validate(
     collection_scope.authorize_namespaces(other_namespaces)?;
 
     let keyword = keyword_search(request, mode, settings)?;
+    let highlight = highlight_query(request, settings);
     let is_cacheable = mode == SearchMode::Vector && recency.is_none();
 
     let mut include = request.include.clone();
-    if recency.as_ref().is_some_and(RecencyDecay::reads_metadata) {
+    if highlight.is_some() {
+        include.push(IncludeField::Value);
+    }
+    if highlight.as_ref().is_some_and(|query| query.analyzer.reads_metadata())
+        || recency.as_ref().is_some_and(RecencyDecay::reads_metadata)
+    {
         include.push(IncludeField::Metadata);
     }
 
@@ -122,6 +130,7 @@ pub(crate) fn validate(
         mode,
         text: request.text.clone(),
         keyword,
+        highlight,
         fusion: request.fusion.unwrap_or_default(),
         recency,
         vector: request.vector.clone(),
@@ -191,6 +200,18 @@ fn keyword_search(
     }
 
     Ok(Some(Arc::new(keyword)))
+}
+
+/// Analyzes the text of a request that includes `highlight`. A collection without a text index uses the
+/// default settings.
+fn highlight_query(request: &SearchRequest, settings: &CollectionSettings) -> Option<Arc<KeywordSearch>> {
+    if !request.include.contains(&IncludeField::Highlight) {
+        return None;
+    }
+
+    let text_index = settings.text_index.clone().unwrap_or_default();
+    let text = request.text.as_deref().unwrap_or_default();
+    Some(Arc::new(KeywordSearch::new(&text_index, text, MatchMode::Any)))
 }
 
 /// Checks that the request has one source for its query vector, or none in a keyword search.
@@ -339,6 +360,7 @@ impl ValidatedSearch {
             mode: SearchMode::Vector,
             text: None,
             keyword: None,
+            highlight: None,
             fusion: Fusion::default(),
             recency: None,
             vector: None,

@@ -244,6 +244,8 @@ pub enum IncludeField {
     CreatedAt,
     /// The time of the latest change, which is always returned.
     UpdatedAt,
+    /// An excerpt with the positions of the query's words. Only a search accepts it.
+    Highlight,
 }
 
 impl IncludeField {

@@ -3,7 +3,7 @@
 use crate::api::entry::{EntryId, IncludeField};
 use crate::api::filter::{Filter, deserialize_bounded};
 use crate::api::problem::ShardFailure;
-use crate::api::text::{Fusion, MatchMode, SearchMode};
+use crate::api::text::{Fusion, Highlight, MatchMode, SearchMode};
 use crate::types::limits;
 use crate::{CatalogVersion, Namespace, StoredMetadata, Vector};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -300,6 +300,8 @@ pub struct Hit {
     pub tags: Option<Vec<String>>,
     /// The entry's vector. Null if it has none, or if not requested.
     pub vector: Option<Vector>,
+    /// The excerpt that best matches `text`. Null if the entry has no text, or if not requested.
+    pub highlight: Option<Highlight>,
 }
 
 /// The parts that add up to a hit's score.

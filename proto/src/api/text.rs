@@ -179,6 +179,32 @@ pub enum FusionMethod {
     Score,
 }
 
+/// An excerpt of an entry's text, with the positions of the query's words.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Highlight {
+    /// The field of the excerpt: `value`, or an indexed path such as `metadata.title`.
+    pub field: String,
+    /// At most 240 characters of the field, without any markup.
+    pub text: String,
+    /// The matching words in `text`, in ascending order and without overlaps.
+    pub matches: Vec<TextRange>,
+    /// True if the field has text before the excerpt.
+    pub truncated_start: bool,
+    /// True if the field has text after the excerpt.
+    pub truncated_end: bool,
+}
+
+/// A range of a text, in Unicode code points.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TextRange {
+    /// The offset of the first character.
+    pub start: usize,
+    /// The offset after the last character.
+    pub end: usize,
+}
+
 /// The statistics that a keyword search scored with. They cover only the searched namespaces.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

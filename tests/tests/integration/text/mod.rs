@@ -3,6 +3,7 @@
 mod analysis;
 mod attribute_index;
 mod differential;
+mod highlights;
 mod hybrid_pages;
 mod languages_and_settings;
 mod recency;

@@ -16,7 +16,7 @@ use atoll_proto::api::search::{
     CacheOutcome, CachePolicy, Consistency, Hit, PartialResultPolicy, SearchProfile, SearchRequest, SearchResponse,
     ShortReason,
 };
-use atoll_proto::api::text::SearchMode;
+use atoll_proto::api::text::{Highlight, SearchMode};
 use atoll_proto::types::limits;
 use atoll_proto::{EntryKey, Namespace};
 use std::num::ParseFloatError;
@@ -28,7 +28,8 @@ const CONSISTENCIES: &[&str] = &["primary", "eventual"];
 /// Values of `--include` for entries.
 pub(crate) const INCLUDES: &[&str] = &["value", "metadata", "tags", "vector"];
 /// Values of `--include` for hits.
-pub(crate) const HIT_INCLUDES: &[&str] = &["value", "metadata", "tags", "vector", "created_at", "updated_at"];
+pub(crate) const HIT_INCLUDES: &[&str] =
+    &["value", "metadata", "tags", "vector", "created_at", "updated_at", "highlight"];
 
 /// The arguments of which a search needs at least one.
 const QUERY_ARGUMENTS: [&str; 5] = ["text", "vector", "vector_file", "like", "like_key"];
@@ -42,6 +43,7 @@ The search fails if a shard that it needs is unavailable.
 Examples:
   atoll search \"a wild cat with a short tail\"
   atoll search \"tufted ears\" --mode hybrid --fusion score --vector-weight 0.7
+  atoll search \"tufted ears\" --include highlight
   atoll search \"where does Ada live?\" --recency-half-life 30d --include value,updated_at
   atoll search --like noun.animal:n-01901828 -k 5
   atoll search --vector-file query.json --namespace team-a:notes --namespace team-b:notes
@@ -360,6 +362,10 @@ fn included_columns(hits: &[Hit], include: &[IncludeField]) -> Vec<(&'static str
     if include.contains(&IncludeField::Value) {
         columns.push(("VALUE", hits.iter().map(|hit| or_dash(hit.value.as_deref())).collect()));
     }
+    if include.contains(&IncludeField::Highlight) {
+        let highlight = |hit: &Hit| or_dash(hit.highlight.as_ref().map(format_highlight));
+        columns.push(("MATCH", hits.iter().map(highlight).collect()));
+    }
     if include.contains(&IncludeField::Metadata) {
         let metadata = |hit: &Hit| or_dash(hit.metadata.as_ref().map(|metadata| metadata.as_str()));
         columns.push(("METADATA", hits.iter().map(metadata).collect()));
@@ -375,6 +381,29 @@ fn included_columns(hits: &[Hit], include: &[IncludeField]) -> Vec<(&'static str
         columns.push(("UPDATED", hits.iter().map(|hit| format_time(&hit.updated_at)).collect()));
     }
     columns
+}
+
+/// Formats an excerpt with its matches in brackets. It starts shortly before the first match, because the
+/// table may cut its end.
+fn format_highlight(highlight: &Highlight) -> String {
+    const LEADING_CHARS: usize = 20;
+    let skipped = highlight.matches.first().map_or(0, |first| first.start.saturating_sub(LEADING_CHARS));
+
+    let mut text = String::from(if highlight.truncated_start || skipped > 0 { "…" } else { "" });
+    for (offset, character) in highlight.text.chars().enumerate().skip(skipped) {
+        if highlight.matches.iter().any(|range| range.start == offset) {
+            text.push('[');
+        }
+        text.push(character);
+        if highlight.matches.iter().any(|range| range.end == offset + 1) {
+            text.push(']');
+        }
+    }
+
+    if highlight.truncated_end {
+        text.push('…');
+    }
+    text
 }
 
 /// Formats the parts of a hit's score, such as `vector 0.50, keyword 0.49`.

@@ -163,3 +163,11 @@ fn included_fields_get_their_own_columns() {
     let untruncated = format_hits_with(&response, &[IncludeField::Metadata], 0, None);
     assert!(untruncated.contains("{\"lang\":\"en\",\"note\":\"herds sheep\"}"), "{untruncated}");
 }
+
+#[test]
+fn highlight_marks_its_matches_and_its_cuts() {
+    let highlight = serde_json::json!({"field": "value", "text": "green téa", "matches": [{"start": 6, "end": 9}],
+        "truncated_start": true, "truncated_end": false});
+
+    assert_eq!(format_highlight(&serde_json::from_value(highlight).unwrap()), "…green [téa]");
+}

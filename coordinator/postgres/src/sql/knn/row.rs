@@ -133,6 +133,7 @@ impl KnnRow {
             metadata: metadata.clone().map(|text| row::parse_metadata(worker, text)).transpose()?,
             tags: tags.clone(),
             vector: vector.clone(),
+            highlight: None,
         };
         Ok((hit, *expires_at))
     }
