@@ -79,6 +79,7 @@ nav:
           - how-to/frameworks.md
           - how-to/mcp.md
           - how-to/import.md
+          - how-to/import-documents.md
           - how-to/migrate-from-ruvector.md
           - how-to/embedders.md
           - how-to/search-by-text.md
@@ -112,6 +113,7 @@ nav:
       - reference/http-api.md
       - reference/errors.md
       - reference/cli.md
+      - reference/import-formats.md
       - reference/configuration.md
       - reference/metrics.md
       - reference/findings.md

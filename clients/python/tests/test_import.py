@@ -132,7 +132,7 @@ def test_rejection_names_the_column(cli: CommandLine, target: atoll.Collection) 
         ("emb", [np.nan, 0, 0, 1], "column `emb` has a NaN"),
         ("tags", ["a", None], "field `tags/1`: invalid type: null"),
         ("price", LONG_DECIMAL, "column `price` has a number with more digits"),
-        ("created_at", 1_700_000_000, "column `created_at` is not a time"),
+        ("created_at", 17, "column `created_at` is not a time"),
     ]
     valid = {name: None for name, _, _ in cases} | {"id": "a", "emb": [1.0, 0, 0, 0]}
     rows = [{**valid, name: value} for name, value, _ in cases]
@@ -195,32 +195,32 @@ def test_truncated_line_reports_the_written_entries(
     assert f"{written} entries were written; it is safe" in stderr
 
 
-def test_foreign_json_lines_need_a_mapping(cli: CommandLine, target: atoll.Collection) -> None:
-    row = {"id": 17, "title": "Kelp", "text": "a large seaweed", "emb": [1, 0, 0, 0]}
+def test_json_lines_are_mapped_without_options(cli: CommandLine, target: atoll.Collection) -> None:
+    row = {"id": 17, "title": "Kelp", "text": "a large seaweed", "emb": [1, 0, 0, 0], "x": np.nan}
     (cli.directory / "hub.jsonl").write_text(json.dumps(row))
-    assert "--key-column" in cli.run("import", "hub.jsonl", status=1)[1]
 
-    stdout, _ = cli.run("import", "hub.jsonl", "--namespace", "n", "--dry-run")
+    stdout, _ = cli.run("import", "hub.jsonl", "--dry-run")
     assert "vector: column `emb`" in stdout and "1 valid, 0 rejected" in stdout
     assert target.count() == 0
 
-    cli.load("hub.jsonl", "--namespace", "n")
-    assert _stored(target, "17", "n").metadata == {"title": "Kelp"}
+    cli.load("hub.jsonl")
+    assert _stored(target, "17").metadata == {"title": "Kelp"}
 
 
 def test_missing_collection_names_the_command(cli: CommandLine) -> None:
     np.save(cli.directory / "v.npy", VECTORS)
     _, stderr = cli.run("import", "v.npy", status=1)
+    assert "--create" in stderr
     assert f"atoll collection create {cli.collection} --dimensions 4" in stderr
 
 
 def test_all_rejected_rows_are_saved(cli: CommandLine, target: atoll.Collection) -> None:
     rows = [f'{i},"[1,2,3{",4" * (i % 2)}]"' for i in range(100)]
-    (cli.directory / "rows.csv").write_text("\n".join(["id,vector", *rows, rows[1]]))
+    (cli.directory / "rows.csv").write_text("\n".join(["id,vector", *rows]))
 
     stdout, _ = cli.run("import", "rows.csv", "--rejects", "bad.jsonl", status=1)
 
-    assert "101 rows, 51 imported, 50 rejected" in stdout and "1 row replaced" in stdout
+    assert "100 rows, 50 imported, 50 rejected" in stdout
     rejects = [json.loads(line) for line in (cli.directory / "bad.jsonl").read_text().splitlines()]
     assert [reject["key"] for reject in rejects] == [str(i) for i in range(0, 100, 2)]
     assert all("dimensions" in reject["reason"] for reject in rejects)
@@ -269,6 +269,9 @@ def test_killed_import_completes_without_duplicates(
 ) -> None:
     rows = 60_000
     _write_lines(cli.directory / "rows.jsonl", rows)
+    # The second run must know the keys before its checkpoint to detect this duplicate.
+    with (cli.directory / "rows.jsonl").open("a") as file:
+        file.write('{"namespace":"n","key":"0","vector":[1,0,0,0]}\n')
     deadline = time.monotonic() + TIMEOUT_SECONDS
     with cli.start("import", "rows.jsonl") as process:
         while process.poll() is None and time.monotonic() < deadline:
@@ -282,10 +285,10 @@ def test_killed_import_completes_without_duplicates(
         atoll_client.delete_collection(target.name)
         atoll_client.create_collection(target.name, dimensions=DIMENSIONS)
 
-    report = cli.load("rows.jsonl")
+    report = cli.load("rows.jsonl", status=1)
 
     assert (report["resumed"] == 0) == is_recreated
-    assert report["source_rows"] == report["written"] == target.count() == rows
+    assert (report["written"], report["failed"], target.count()) == (rows, 1, rows)
     assert not any(cli.directory.glob("atoll/import-*.json"))
 
 

@@ -120,7 +120,7 @@ pub(crate) enum Command {
     Sql(Box<sql::SqlArgs>),
     /// Measure search recall and latency.
     Recall(data::recall::RecallArgs),
-    /// Import entries in bulk from a file or a PostgreSQL table.
+    /// Import entries in bulk from files, documents or a PostgreSQL table.
     Import(data::import::ImportArgs),
     /// Export entries in the format that `atoll import` reads.
     Export(data::export::ExportArgs),

@@ -13,9 +13,12 @@ from langchain_core.documents import Document
 from langchain_core.embeddings import Embeddings
 from langchain_core.vectorstores import VectorStore
 from langchain_postgres import Column, PGEngine, PGVector, PGVectorStore
+from llama_index.core.schema import TextNode
+from llama_index.core.vector_stores.utils import node_to_metadata_dict
 
 import atoll
 from atoll.integrations.langchain import AtollVectorStore
+from atoll.integrations.llama_index import AtollVectorStore as LlamaIndexStore
 from tests.embedding import DIMENSIONS, embed
 
 from ..command_line import CommandLine
@@ -136,6 +139,54 @@ def test_vector_column_and_primary_key_are_detected(
     entry = target.get("default", "7")
     assert entry is not None and target.count() == 50
     assert (entry.value, entry.vector, entry.metadata) == ("row 7", [7, 0.5, 0, 0, 0, -1], {})
+
+
+def test_primary_key_of_several_columns_is_joined(
+    cli: CommandLine, database: Database, target: atoll.Collection
+) -> None:
+    database.execute(
+        """create table chunks (id int, chunk int, embedding vector(6), primary key (id, chunk));
+        insert into chunks values (1, 0, '[1,0,0,0,0,0]'), (1, 1, '[0,1,0,0,0,0]')"""
+    )
+
+    cli.load(database.url(), "--table", "chunks")
+
+    entries = [(entry.key, entry.metadata) for entry in target.list_entries(namespace="default")]
+    assert entries == [("1:0", {"id": 1, "chunk": 0}), ("1:1", {"id": 1, "chunk": 1})]
+
+
+def test_mem0_payload_is_mapped_by_paths(
+    cli: CommandLine, database: Database, target: atoll.Collection
+) -> None:
+    key = str(uuid.uuid4())
+    payload = json.dumps({"data": "likes tea", "user_id": "ada", "hash": "f00"})
+    database.execute(
+        f"""create table mem0 (id uuid primary key, vector vector(6), payload jsonb);
+        insert into mem0 values ('{key}', '[1,0,0,0,0,0]', '{payload}')"""
+    )
+    paths = ["--namespace-column", "payload.user_id", "--value-column", "payload.data"]
+
+    cli.load(database.url(), "--table", "mem0", *paths, "--metadata-column", "payload")
+
+    entry = target.get("ada", key)
+    assert entry is not None and (entry.value, entry.metadata) == ("likes tea", {"hash": "f00"})
+
+
+def test_llama_index_table_has_the_same_nodes(
+    cli: CommandLine, database: Database, target: atoll.Collection
+) -> None:
+    node = TextNode(id_="node-1", text="tea", metadata={"page": 3}, embedding=[1, 0, 0, 0, 0, 0])
+    metadata = json.dumps(node_to_metadata_dict(node, remove_text=True))
+    # LlamaIndex's `PGVectorStore` creates this table.
+    database.execute(
+        f"""create table data_docs (id bigserial primary key, text varchar not null,
+            metadata_ json, node_id varchar, embedding vector(6));
+        insert into data_docs values (default, 'tea', '{metadata}', 'node-1', '{node.embedding}')"""
+    )
+
+    cli.load(database.url(), "--table", "data_docs")
+
+    assert LlamaIndexStore(target).get_nodes(["node-1"]) == [node]
 
 
 def test_errors_omit_the_password(cli: CommandLine, database: Database) -> None:

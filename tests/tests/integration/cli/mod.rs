@@ -4,3 +4,4 @@ mod benchmark;
 mod commands;
 mod dev_offline;
 mod dev_restart;
+mod import_documents;

@@ -3,7 +3,7 @@
 //! The file is read twice. The first pass validates it and counts its entries, so nothing is
 //! written from a truncated backup. The second pass uploads one collection at a time.
 
-use super::import::{CHUNK_BYTES, ImportInputError, format_rejection, open_maybe_gzipped, progress_bar, upload_to};
+use super::import::{CHUNK_BYTES, ImportInputError, format_rejection, open_decompressed, progress_bar, upload_to};
 use super::restore_catalog::CatalogRestore;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, format_table, print_stderr};
@@ -293,7 +293,7 @@ struct EntryNamespace {
 
 impl BackupReader {
     fn open(path: &Path, namespaces: &[NamespacePattern]) -> io::Result<Self> {
-        let lines = open_maybe_gzipped(File::open(path)?)?;
+        let lines = open_decompressed(File::open(path)?)?;
         Ok(Self {
             lines,
             namespaces: namespaces.to_vec(),

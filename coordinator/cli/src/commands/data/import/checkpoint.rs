@@ -6,8 +6,8 @@
 //! return other rows the next time.
 
 use super::ImportArgs;
+use super::files::is_regular_file;
 use super::report::Totals;
-use super::source::is_regular_file;
 use super::upload::with_session;
 use atoll_client::{Client, Method, path};
 use atoll_common::fs::write_atomically;
@@ -17,7 +17,7 @@ use serde_json::json;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 /// The checkpoint file of one source and one collection.
 pub(super) struct CheckpointFile {
@@ -46,15 +46,21 @@ struct EntryName {
 }
 
 impl CheckpointFile {
-    /// Returns `None` if the source is not a file, or if there is no state directory.
-    pub(super) fn locate(args: &ImportArgs, client: &Client) -> Option<Self> {
-        let ImportArgs { collection, source, vectors, format, skip, limit, rejects, mapping, .. } = args;
-        let mut fingerprint = format!("{:?}", (format, skip, limit, rejects, mapping));
-        for file in std::iter::once(source).chain(vectors) {
+    /// Returns `None` if the source is a pipe or a table, or if there is no state directory.
+    pub(super) fn locate(args: &ImportArgs, files: &[PathBuf], client: &Client) -> Option<Self> {
+        if files.is_empty() {
+            return None;
+        }
+
+        let ImportArgs { collection, source, format, skip, limit, rejects, mapping, .. } = args;
+        let options = (format, skip, limit, rejects, mapping, args.passage_chars, args.allow_duplicates);
+        let mut fingerprint = format!("{options:?}{files:?}");
+        for file in files {
             let metadata = fs::metadata(file).ok().filter(|_| is_regular_file(file))?;
             let identity = (metadata.ino(), metadata.len(), metadata.mtime(), metadata.ctime(), metadata.ctime_nsec());
             fingerprint.push_str(&format!("{identity:?}"));
         }
+        let fingerprint = format!("{:032x}", xxh3_128(fingerprint.as_bytes()));
 
         let state = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|directory| directory.is_absolute());
         let state = state.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".local/state")))?;

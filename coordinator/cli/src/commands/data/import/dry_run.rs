@@ -54,7 +54,7 @@ fn validate_rows(
                 rejects.append(&row, &problem)?;
             }
             totals.failed += 1;
-            totals.list_failure(row.position, problem);
+            totals.list_failure(&row, problem);
             continue;
         }
 

@@ -1,8 +1,8 @@
-//! `atoll import`: bulk-loads entries from a file or a PostgreSQL table.
+//! `atoll import`: bulk-loads entries from files or a PostgreSQL table.
 //!
-//! `source` opens the input and returns import lines. JSON Lines with an entry's fields pass through
-//! `reader`. Every other input is a `table`, whose columns `mapping` assigns to fields. `transfer`
-//! sends the lines with `upload` and saves a `checkpoint`, and `report` counts them.
+//! `files` and `postgres` read their input as a `table`, whose columns `mapping` assigns to fields.
+//! `source` returns the resulting import lines, and `target` checks them against the collection.
+//! `transfer` sends the lines with `upload` and saves a `checkpoint`, and `report` counts them.
 //! `atoll restore` and `atoll sample` reuse `reader` and `upload`.
 
 mod checkpoint;
@@ -14,12 +14,14 @@ mod postgres;
 mod reader;
 mod report;
 mod source;
+mod stale_passages;
 mod table;
+mod target;
 mod transfer;
 mod upload;
 
 pub(crate) use files::vector_file::VectorReader;
-pub(crate) use reader::{CHUNK_BYTES, ImportInputError, ImportReader, open_maybe_gzipped};
+pub(crate) use reader::{CHUNK_BYTES, ImportInputError, ImportReader, open_decompressed};
 pub(crate) use upload::{upload, upload_to};
 
 use super::index_status;
@@ -27,9 +29,8 @@ use crate::commands::CollectionSelector;
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, pluralize, print_stderr, to_single_line};
 use atoll_client::Client;
-use atoll_proto::api::entry::NewEntry;
 use atoll_proto::api::problem::{Problem, ProblemCode};
-use atoll_proto::{CollectionName, CollectionSettings, IndexKind};
+use atoll_proto::{CollectionSettings, IndexKind};
 use files::format::Format;
 use indicatif::{ProgressBar, ProgressStyle};
 use mapping::MappingOptions;
@@ -39,31 +40,35 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use transfer::Outcome;
 
+/// A longer line of the printed mapping is abbreviated.
+const MAPPING_WIDTH_CHARS: usize = 300;
+
 const AFTER_HELP: &str = "\
-JSON Lines, such as the output of `atoll export`, have one entry per line:
+Tables: the columns of Parquet, CSV, TSV, JSON, JSON Lines and PostgreSQL are mapped to an entry's
+fields, and all other columns become metadata. `atoll export` writes these fields:
   {\"namespace\":\"notes\",\"key\":\"n-1\",\"value\":\"buy milk\",\"vector\":[0.1,…],\"metadata\":{},\"tags\":[\"todo\"]}
-If an entry has no `value`, its `text` field is used instead. An entry may state `created_at` (RFC
-3339) and `ttl_seconds`. Versions and other timestamps are ignored, and the TTL restarts. To
-preserve them, use `atoll backup` and `atoll restore`.
+An option may name a member of a JSON column, such as payload.user_id. An empty column name turns off
+a field's detection. The tables of LangChain and LlamaIndex need no options. An entry may state
+`created_at` and `ttl_seconds`. To preserve versions and expiry times, use `atoll backup` instead.
 
-The columns of Parquet, CSV, TSV and PostgreSQL are mapped to these fields, and all other columns
-become metadata. The same applies to JSON Lines if you pass a mapping option. An empty column name
-turns off a field's detection. The tables of langchain-postgres need no options.
+Documents: text and Markdown files are split into passages, whose metadata has the file's path as
+`source`. Importing a document again replaces all its passages.
 
-A vector file (.npy, .fvecs or f16bin) is imported with row numbers as keys, or is paired with the
+Vector files (.npy, .fvecs or f16bin) are imported with row numbers as keys, or are paired with the
 source's rows by --vectors. An f16bin file holds the row count n and the dimension count d as
 little-endian uint32, followed by n*d half-precision floats.
 
-The collection must exist. If it has an embedder, entries without a `vector` field get a vector from
-their text, which is much slower. Otherwise every entry requires a vector or `\"vector\":null`, unless
-the collection has no vectors. If a row is rejected, the others are still imported and the exit
-status is 1.
+If the collection has an embedder, entries without a vector column get a vector from their text,
+which is much slower. Otherwise every entry requires a vector or null, unless the collection has no
+vectors. If a row is rejected, the others are still imported and the exit status is 1.
 
-Existing entries are overwritten, so it is safe to rerun an interrupted import. The import of an
-unchanged file resumes at its last checkpoint.
+Existing entries are overwritten, so it is safe to rerun an interrupted import. The import of
+unchanged files resumes at its last checkpoint.
 
 Examples:
   atoll import notes.jsonl.gz
+  atoll import docs/ --collection docs --create --embedder minilm
+  atoll import train-*.parquet --row-keys --collection train --create
   atoll import docs.parquet --key-column url --namespace wiki --dry-run
   atoll import docs.csv --vectors docs.npy --rejects rejected.jsonl
   atoll import postgres://app@db/app --table langchain_pg_embedding
@@ -75,9 +80,21 @@ Examples:
 pub(crate) struct ImportArgs {
     #[command(flatten)]
     collection: CollectionSelector,
-    /// A file, - for standard input, or a postgres:// URL. Text formats may be gzipped.
+    /// A file, a directory, - for standard input, or a postgres:// URL. Text formats may be
+    /// compressed with gzip or Zstandard.
     source: PathBuf,
-    /// Format of the file (default: detected from its content and name).
+    /// More files or directories of the same format, which form one source with the first.
+    #[arg(value_name = "MORE")]
+    more_sources: Vec<PathBuf>,
+    /// Create the collection if it does not exist: with the dimensions of the source's vectors, or
+    /// else with a text index.
+    #[arg(long)]
+    create: bool,
+    /// Give the new collection this embedder, which computes vectors from text.
+    #[arg(long, value_name = "NAME", requires = "create")]
+    embedder: Option<String>,
+    /// Format of the files (default: detected from their content and names). In a directory, only
+    /// files of this format are read (default: the most common one).
     #[arg(long, value_enum, conflicts_with = "table")]
     format: Option<Format>,
     /// Table or view to copy from PostgreSQL. The password may be in PGPASSWORD.
@@ -92,6 +109,16 @@ pub(crate) struct ImportArgs {
     /// Import at most N entries (default: all).
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
+    /// Keep the last of several rows with the same namespace and key. By default, all but the first
+    /// are rejected.
+    #[arg(long)]
+    allow_duplicates: bool,
+    /// Split documents into passages of at most N characters.
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(20..=100_000))]
+    passage_chars: u32,
+    /// Also delete the passages of documents that are no longer in the directory.
+    #[arg(long, conflicts_with_all = ["skip", "limit"])]
+    prune: bool,
     /// Show the mapping and the first entries, and validate all rows without importing them.
     #[arg(long)]
     dry_run: bool,
@@ -110,37 +137,23 @@ pub(crate) struct ImportArgs {
 }
 
 impl ImportArgs {
-    /// Returns the file that holds the vectors.
-    fn vector_path(&self) -> &Path {
-        self.vectors.as_deref().unwrap_or(&self.source)
+    /// Names the input that holds the vectors. A URL is never named, because it may hold a password.
+    fn vector_origin(&self) -> String {
+        match (&self.table, &self.vectors) {
+            (Some(table), _) => format!("table {table}"),
+            (None, vectors) => vectors.as_ref().unwrap_or(&self.source).display().to_string(),
+        }
     }
 }
 
 /// Imports the source and reports the result. Fails if any entry is rejected.
 pub(crate) async fn run(args: ImportArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
     let collection = &args.collection.collection;
-    check_rejects_path(&args)?;
-    let source = ImportSource::open(&args).await?;
-
-    let settings = match client.get_collection(collection).await {
-        Ok(info) => info.settings,
-        Err(error) if error.is(ProblemCode::CollectionNotFound) => {
-            let step = suggest_creation(collection, source).await;
-            return Err(CommandError::from(error).with_next_step(ProblemCode::CollectionNotFound, Some(step)));
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let (source, settings) = Box::pin(prepare(&args, client, output)).await?;
 
     let info = source.info.clone();
-    check_dimensions(&args, &info, &settings)?;
     if args.dry_run {
         return dry_run::run(&args, settings, source, output).await;
-    }
-
-    if !output.json {
-        for line in &info.mapping {
-            print_stderr(to_single_line(line, None));
-        }
     }
 
     let started = Instant::now();
@@ -162,41 +175,68 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &CliOutput) -
     Ok(())
 }
 
+/// Opens the source, checks it against the collection, and creates the collection for `--create`.
+/// Returns the source and the collection's settings.
+async fn prepare(
+    args: &ImportArgs,
+    client: &Client,
+    output: &CliOutput,
+) -> Result<(ImportSource, CollectionSettings), CommandError> {
+    let collection = &args.collection.collection;
+    let existing = match client.get_collection(collection).await {
+        Ok(info) => Ok(info.settings),
+        Err(error) if error.is(ProblemCode::CollectionNotFound) => Err(error),
+        Err(error) => return Err(error.into()),
+    };
+
+    let mut source = ImportSource::open(args, existing.as_ref().ok()).await?;
+    check_rejects_path(args, &source.info)?;
+    if !output.json && !args.dry_run {
+        for line in &source.info.mapping {
+            print_stderr(to_single_line(line, Some(MAPPING_WIDTH_CHARS)));
+        }
+    }
+
+    let (source, sample) = run_blocking(move || {
+        let sample = source.sample().map_err(|error| upload::explain_input_error(&error, None))?;
+        Ok((source, sample))
+    })
+    .await?;
+
+    let not_found = match existing {
+        Ok(settings) => return target::check(args, &settings, &source.info, &sample).map(|()| (source, settings)),
+        Err(not_found) => not_found,
+    };
+
+    let proposal = target::propose_settings(args, &source.info, &sample);
+    if !args.create {
+        let option = proposal.dimensions.map_or_else(String::new, |dimensions| format!(" --dimensions {dimensions}"));
+        let step = format!("pass --create, or choose the settings with atoll collection create {collection}{option}");
+        return Err(CommandError::from(not_found).with_next_step(ProblemCode::CollectionNotFound, Some(step)));
+    }
+
+    target::check_proposal(&proposal, &sample)?;
+    target::check(args, &proposal, &source.info, &sample)?;
+    if args.dry_run {
+        print_stderr(format_args!("would create collection {collection}: {}", target::describe(&proposal)));
+        return Ok((source, proposal));
+    }
+
+    let settings = target::create(args, client, &proposal).await?;
+    print_stderr(format_args!("created collection {collection}: {}", target::describe(&settings)));
+    Ok((source, settings))
+}
+
 /// Fails if the rejected rows would overwrite an input.
-fn check_rejects_path(args: &ImportArgs) -> Result<(), CommandError> {
+fn check_rejects_path(args: &ImportArgs, info: &SourceInfo) -> Result<(), CommandError> {
     let identify = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let Some(rejects) = args.rejects.as_deref().and_then(identify) else { return Ok(()) };
 
-    let inputs = [identify(&args.source), identify(args.vector_path())];
-    if inputs.contains(&Some(rejects)) {
+    if info.files.iter().any(|input| identify(input) == Some(rejects)) {
         return Err(CommandError::Usage("--rejects would overwrite the input; choose another file".to_owned()));
     }
 
     Ok(())
-}
-
-/// Returns the command that creates a collection with the dimensions of the source's first row.
-async fn suggest_creation(collection: &CollectionName, mut source: ImportSource) -> String {
-    let first = run_blocking(move || Ok(source.next_row()?)).await.ok().flatten();
-    let entry = first.and_then(|row| serde_json::from_slice::<NewEntry>(&row.line).ok());
-    let dimensions = entry.and_then(|entry| entry.vector.flatten()).map(|vector| vector.dimensions().to_string());
-    format!("run atoll collection create {collection} --dimensions {}", dimensions.as_deref().unwrap_or("N"))
-}
-
-fn check_dimensions(args: &ImportArgs, info: &SourceInfo, settings: &CollectionSettings) -> Result<(), CommandError> {
-    let Some(found) = info.dimensions.filter(|found| Some(*found) != settings.dimensions) else {
-        return Ok(());
-    };
-
-    let expectation = match settings.dimensions {
-        Some(dimensions) => format!("expects {dimensions}"),
-        None => "does not store vectors".to_owned(),
-    };
-    Err(CommandError::Failed(format!(
-        "{} has vectors with {found} dimensions, but collection {} {expectation}",
-        args.vector_path().display(),
-        args.collection.collection,
-    )))
 }
 
 fn summarize(args: &ImportArgs, outcome: &Outcome, elapsed: Duration, output: &CliOutput) -> String {
@@ -292,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn read_error_while_skipping_includes_its_cause() {
+    async fn truncated_compressed_file_is_detected_before_upload() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("rows.jsonl.gz");
         // A truncated gzip header.
@@ -301,10 +341,9 @@ mod tests {
             \"vector_type\":\"float32\",\"distribution\":\"hash\",\"durability\":\"quorum\",\
             \"index\":{\"profile\":\"balanced\"},\"ttl_seconds\":null}";
         let fake = FakeCoordinator::with_response(200, info).await;
-        let args = parse_args(&file, &["--skip", "1"]);
-        let error = run(args, &fake.client(), &CliOutput::detect(false)).await.unwrap_err().to_string();
-        let cause = error.strip_prefix("line 1: failed to read the input: ");
-        assert!(cause.is_some_and(|cause| !cause.is_empty()), "{error}");
+        let args = parse_args(&file, &["--limit", "0"]);
+        let error = run(args, &fake.client(), &CliOutput::detect(false)).await.unwrap_err();
+        assert!(atoll_proto::error_chain(&error).contains("the compressed stream is truncated"), "{error:?}");
     }
 
     #[tokio::test]

@@ -13,9 +13,8 @@ use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// A chunk is sent once it reaches this size.
@@ -27,12 +26,13 @@ pub(super) const CHUNK_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// line-oriented, and may be endless.
 const MAX_SKIPPED_BYTES: u64 = 256 * 1024 * 1024;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// Byte order mark, which some editors and shells write at the start of a file.
 pub(super) const UTF8_BOM: &[u8] = "\u{feff}".as_bytes();
 const UTF16_BOMS: [[u8; 2]; 2] = [[0xff, 0xfe], [0xfe, 0xff]];
 /// Fields that an export contains and an import ignores. The coordinator parses a line faster
 /// without them.
-const SERVER_ASSIGNED_FIELDS: [&str; 4] = ["version", "etag", "updated_at", "expires_at"];
+pub(super) const SERVER_ASSIGNED_FIELDS: [&str; 4] = ["version", "etag", "updated_at", "expires_at"];
 
 /// A function that modifies each entry before it is sent.
 pub(crate) type EntryTransform = Box<dyn FnMut(&mut Map<String, Value>) + Send>;
@@ -44,11 +44,11 @@ pub(crate) struct ImportReader {
     transform: Option<EntryTransform>,
     /// Entries left before the limit is reached, or `None` without a limit.
     remaining: Option<u64>,
-    /// Entries read so far, including skipped ones.
+    /// Entries read so far.
     entries_read: u64,
     /// Lines read so far, including blank ones.
     lines_read: u64,
-    /// Lines that have been skipped or added to a chunk.
+    /// Lines that have been added to a chunk.
     lines_consumed: u64,
     at_eof: bool,
 }
@@ -65,6 +65,12 @@ pub(crate) enum ImportInputError {
     /// Like `Read`, for a source that has rows instead of lines.
     #[error("row {row}: failed to read the input")]
     ReadRow { row: u64, source: io::Error },
+    /// A file is missing, or its format or header is invalid.
+    #[error("cannot read {}", path.display())]
+    Open { path: PathBuf, source: io::Error },
+    /// An error in one of several files.
+    #[error("{file}")]
+    InFile { file: String, source: Box<ImportInputError> },
     /// The vector file does not have exactly one row per entry.
     #[error(
         "the files do not match: found {vectors} vectors, but {} entries",
@@ -77,6 +83,17 @@ pub(crate) enum ImportInputError {
     },
 }
 
+impl ImportInputError {
+    /// Adds the name of the file in which the error occurred.
+    pub(super) fn in_file(self, file: &str) -> Self {
+        if matches!(self, Self::Open { .. }) {
+            return self;
+        }
+
+        Self::InFile { file: file.to_owned(), source: Box::new(self) }
+    }
+}
+
 impl From<ImportInputError> for CommandError {
     fn from(error: ImportInputError) -> Self {
         Self::from_chain(&error)
@@ -84,14 +101,9 @@ impl From<ImportInputError> for CommandError {
 }
 
 impl ImportReader {
-    /// Opens a plain or gzipped file. The path `-` means standard input.
-    pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        if path == Path::new("-") { Self::new(io::stdin()) } else { Self::new(File::open(path)?) }
-    }
-
-    /// Wraps a plain or gzipped stream.
+    /// Wraps a plain or compressed stream.
     pub(crate) fn new(input: impl Read + Send + 'static) -> io::Result<Self> {
-        let lines = open_maybe_gzipped(input)?;
+        let lines = open_decompressed(input)?;
         Ok(Self {
             lines,
             vectors: None,
@@ -125,34 +137,10 @@ impl ImportReader {
         self
     }
 
-    /// Stops after this many entries, not counting skipped ones.
+    /// Stops after this many entries.
     pub(crate) fn with_limit(mut self, entries: u64) -> Self {
         self.remaining = Some(entries);
         self
-    }
-
-    /// Skips the first `entries` entries and their vectors. Returns the number of lines skipped,
-    /// including blank ones.
-    pub(crate) fn skip(&mut self, entries: u64) -> Result<u64, ImportInputError> {
-        for _ in 0..entries {
-            if self.next_entry_line()?.is_none() {
-                break;
-            }
-        }
-
-        let line = self.lines_read;
-        if let Some(vectors) = &mut self.vectors {
-            vectors.skip(entries).map_err(|source| ImportInputError::Read { line, source })?;
-        }
-
-        self.lines_consumed = line;
-        Ok(line)
-    }
-
-    /// Reads the input to its end to check that there are exactly as many vectors as entries.
-    pub(crate) fn check_vector_count(mut self) -> Result<(), ImportInputError> {
-        while self.next_entry_line()?.is_some() {}
-        Ok(())
     }
 
     /// Returns the expected number of remaining entries, based on the vector file and the limit.
@@ -184,19 +172,6 @@ impl ImportReader {
         }
 
         Ok((!chunk.is_empty()).then(|| chunk.into()))
-    }
-
-    /// Returns the next entry's line number and its line as it is sent, without a newline.
-    pub(super) fn next_entry(&mut self) -> Result<Option<(u64, Vec<u8>)>, ImportInputError> {
-        let Some((number, line)) = self.next_raw_line()? else {
-            return Ok(None);
-        };
-
-        let mut entry = Vec::with_capacity(line.len() + 1);
-        self.lines_consumed = number;
-        self.append_entry(line, &mut entry)?;
-        entry.pop();
-        Ok(Some((number, entry)))
     }
 
     /// Returns the number and the unchanged content of the next non-blank line.
@@ -297,10 +272,10 @@ impl ImportReader {
     }
 }
 
-/// Rewords the gzip decoder's error for a stream that ends early.
+/// Rewords a decompressor's error for a stream that ends early.
 pub(super) fn explain_early_end(error: io::Error) -> io::Error {
     if error.kind() == io::ErrorKind::UnexpectedEof {
-        io::Error::new(error.kind(), "the gzip stream is truncated; copy the file again")
+        io::Error::new(error.kind(), "the compressed stream is truncated; copy the file again")
     } else {
         error
     }
@@ -312,16 +287,24 @@ fn is_incomplete_object(line: &[u8]) -> bool {
         && serde_json::from_slice::<IgnoredAny>(line).is_err_and(|error| error.is_eof() || !line.ends_with(b"}"))
 }
 
-/// Returns a buffered reader that decompresses `input` if it starts with the gzip magic number.
-pub(crate) fn open_maybe_gzipped(input: impl Read + Send + 'static) -> io::Result<Box<dyn BufRead + Send>> {
-    let mut input = BufReader::with_capacity(CHUNK_BYTES, input);
-    // One read from a file or from a pipe's first write is enough to get both magic bytes.
-    let is_gzipped = input.fill_buf()?.starts_with(&GZIP_MAGIC);
-    if !is_gzipped {
-        return Ok(Box::new(input));
-    }
+/// Returns whether an input that starts with `head` is compressed with gzip or Zstandard.
+pub(super) fn is_compressed(head: &[u8]) -> bool {
+    head.starts_with(&GZIP_MAGIC) || head.starts_with(&ZSTD_MAGIC)
+}
 
-    Ok(Box::new(BufReader::with_capacity(CHUNK_BYTES, MultiGzDecoder::new(input))))
+/// Returns a buffered reader that decompresses `input` if it is compressed.
+pub(crate) fn open_decompressed(input: impl Read + Send + 'static) -> io::Result<Box<dyn BufRead + Send>> {
+    let mut input = BufReader::with_capacity(CHUNK_BYTES, input);
+    // One read from a file or from a pipe's first write is enough to get the magic bytes.
+    let head = input.fill_buf()?;
+
+    Ok(if head.starts_with(&GZIP_MAGIC) {
+        Box::new(BufReader::with_capacity(CHUNK_BYTES, MultiGzDecoder::new(input)))
+    } else if head.starts_with(&ZSTD_MAGIC) {
+        Box::new(BufReader::with_capacity(CHUNK_BYTES, zstd::Decoder::with_buffer(input)?))
+    } else {
+        Box::new(input)
+    })
 }
 
 /// Adapts an entry to the import API: removes null and server-assigned fields, and uses `text` as
@@ -347,6 +330,7 @@ mod tests {
     use base64::engine::general_purpose::STANDARD;
     use flate2::Compression;
     use flate2::write::GzEncoder;
+    use std::fs::File;
     use std::io::{Cursor, Write};
 
     fn read_all(mut reader: ImportReader) -> Result<String, ImportInputError> {
@@ -387,11 +371,10 @@ mod tests {
     #[test]
     fn vectors_are_paired_with_entries_by_position() {
         let text = "{\"key\":\"a\"}\n\n{\"key\":\"b\"}\r\n{\"key\":\"c\"}";
-        let mut reader = reader_for(text).with_vectors(vectors(3)).with_limit(1);
-        reader.skip(1).unwrap();
-        assert_eq!(reader.expected_entries(), Some(1));
+        let reader = reader_for(text).with_vectors(vectors(3)).with_limit(2);
+        assert_eq!(reader.expected_entries(), Some(2));
         let sent = read_all(reader).unwrap();
-        let entry: Value = serde_json::from_str(&sent).unwrap();
+        let entry: Value = serde_json::from_str(sent.lines().last().unwrap()).unwrap();
         assert_eq!(entry["key"], "b");
         assert_eq!(entry["vector"]["b64"], STANDARD.encode(1.5_f32.to_le_bytes()));
     }
@@ -400,9 +383,6 @@ mod tests {
     fn line_numbers_are_preserved() {
         let text = "\n{\"key\":\"a\"}\n \r\n\n{\"key\":\"b\"}\nnot json\n\n";
         assert_eq!(read_all(reader_for(text)).unwrap(), "\n{\"key\":\"a\"}\n\n\n{\"key\":\"b\"}\nnot json\n");
-        let mut reader = reader_for(text);
-        assert_eq!(reader.skip(1).unwrap(), 2);
-        assert_eq!(read_all(reader).unwrap(), "\n\n{\"key\":\"b\"}\nnot json\n");
     }
 
     #[test]
@@ -410,10 +390,8 @@ mod tests {
         let text = "{}\n{}\n\n{}\n";
         for (count, message) in [(2, "2 vectors, but more entries"), (5, "5 vectors, but 3 entries")] {
             let sent = read_all(reader_for(text).with_vectors(vectors(count)).with_limit(100)).unwrap_err();
-            let skipped = reader_for(text).with_vectors(vectors(count)).skip(100).unwrap_err();
-            assert!(sent.to_string().contains(message) && skipped.to_string().contains(message), "{sent}; {skipped}");
+            assert!(sent.to_string().contains(message), "{sent}");
         }
-        assert_eq!(reader_for(text).with_vectors(vectors(3)).skip(100).unwrap(), 4);
     }
 
     #[test]

@@ -1,13 +1,13 @@
 //! Counts an import's rows, and records the rejected ones.
 
 use super::field::to_cell;
+use super::files::is_regular_file;
 use super::format_rejection;
-use super::source::{Row, is_regular_file};
+use super::source::Row;
 use super::table::Cells;
 use crate::output::error::CommandError;
 use crate::output::{pluralize, print_stderr, to_single_line};
 use atoll_coordinator::write::check_import_line;
-use atoll_proto::api::entry::ImportFailure;
 use atoll_proto::api::problem::Problem;
 use atoll_proto::types::limits::MAX_IMPORT_LINE_BYTES;
 use atoll_proto::{CollectionSettings, Namespace};
@@ -30,17 +30,31 @@ pub(super) struct Totals {
     pub(super) without_vector: u64,
     pub(super) failed: u64,
     /// The first rejected rows, by their position in the source.
-    pub(super) first_failures: Vec<ImportFailure>,
+    pub(super) first_failures: Vec<Rejection>,
+    /// The number of passages of an earlier import that were deleted.
+    pub(super) deleted: u64,
     /// The number of entries in `--namespace`, or else in the collection, before the import. `None`
     /// if counting failed.
     pub(super) entries_before: Option<u64>,
 }
 
+/// A rejected row.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Rejection {
+    /// The row's file, if the source has several or is documents.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    file: Option<String>,
+    /// The row's line or row number.
+    line: u64,
+    problem: Problem,
+}
+
 impl Totals {
     /// Keeps a rejection for the summary if it is among the first. Does not count it.
-    pub(super) fn list_failure(&mut self, position: u64, problem: Problem) {
+    pub(super) fn list_failure(&mut self, row: &Row, problem: Problem) {
         if self.first_failures.len() < MAX_LISTED_FAILURES {
-            self.first_failures.push(ImportFailure { line: position, problem });
+            let file = row.file.as_deref().map(str::to_owned);
+            self.first_failures.push(Rejection { file, line: row.position, problem });
         }
     }
 
@@ -54,16 +68,19 @@ impl Totals {
 
     /// Compares the counts of the source and of `namespace`, or else of the collection.
     pub(super) fn compare(&self, namespace: Option<&Namespace>, entries_after: Option<u64>) -> String {
-        let Self { written, failed, .. } = *self;
+        let Self { written, failed, deleted, .. } = *self;
         let rows = pluralize(self.source_rows, "row");
-        let source = format!("source: {rows}, {written} imported{}, {failed} rejected", self.vector_note());
+        let mut source = format!("source: {rows}, {written} imported{}, {failed} rejected", self.vector_note());
+        if deleted > 0 {
+            source.push_str(&format!("; {} deleted", pluralize(deleted, "outdated passage")));
+        }
         let scope = namespace.map_or_else(|| "collection".to_owned(), |namespace| format!("namespace {namespace}"));
 
         let (Some(before), Some(after)) = (self.entries_before, entries_after) else {
             return format!("{source}\n{scope}: not counted, because the count timed out or was not permitted");
         };
 
-        let note = match after.checked_sub(before).and_then(|added| written.checked_sub(added)) {
+        let note = match (after + deleted).checked_sub(before).and_then(|added| written.checked_sub(added)) {
             Some(0) => String::new(),
             Some(rows) => format!("; {} replaced an entry with the same namespace and key", pluralize(rows, "row")),
             None => "; other writes or expiry changed the count meanwhile".to_owned(),
@@ -73,8 +90,9 @@ impl Totals {
 
     /// Prints the first rejected rows. `unit` is the unit of their positions.
     pub(super) fn print_failures(&self, unit: &str) {
-        for ImportFailure { line, problem } in &self.first_failures {
-            print_stderr(format_args!("{unit} {line}: {}", format_rejection(problem)));
+        for Rejection { file, line, problem } in &self.first_failures {
+            let file = file.as_ref().map_or_else(String::new, |file| format!("{}: ", to_single_line(file, None)));
+            print_stderr(format_args!("{file}{unit} {line}: {}", format_rejection(problem)));
             for error in problem.errors.iter().filter(|error| error.detail != problem.detail) {
                 print_stderr(to_single_line(&format!("  {}: {}", error.pointer, error.detail), None));
             }
@@ -96,15 +114,6 @@ impl Totals {
         match rejects {
             Some(path) => message.push_str(&format!("see {}", path.display())),
             None => message.push_str("to save all rejected rows, pass --rejects FILE"),
-        }
-
-        let symptoms = ["unknown field", "missing field", "requires a vector"];
-        let mut details = self.first_failures.iter().map(|failure| &failure.problem.detail);
-        if details.any(|detail| symptoms.iter().any(|symptom| detail.contains(symptom))) {
-            message.push_str(
-                "; if the source has other field names, map them with --key-column, --value-column, --vector-column \
-                 and --namespace, and the remaining fields become metadata",
-            );
         }
 
         Err(CommandError::Failed(message))
@@ -155,6 +164,7 @@ impl RejectsFile {
         for name in ["namespace", "key"] {
             record.insert(name.to_owned(), to_cell(&entry.as_ref().and_then(|entry| entry.get(name))));
         }
+        record.extend(row.file.as_deref().map(|file| ("file".to_owned(), to_cell(file))));
         record.insert(self.unit.to_owned(), to_cell(&row.position));
         record.insert("reason".to_owned(), to_cell(&format_rejection(problem)));
         let entry = entry.map_or_else(|| to_cell(&String::from_utf8_lossy(&row.line)), |entry| to_cell(&entry));

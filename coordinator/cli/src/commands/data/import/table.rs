@@ -1,13 +1,11 @@
-//! The common form of all sources whose columns are mapped to entries, and JSON Lines in that form.
+//! The common form of all sources whose columns are mapped to entries.
 
 use super::field::{EntryField, to_cell};
-use super::reader::{ImportInputError, ImportReader};
+use super::reader::ImportInputError;
+use serde::Serialize;
 use serde_json::value::RawValue;
-use std::collections::{BTreeMap, BTreeSet};
-use std::iter;
-
-/// The number of lines from which the columns of JSON Lines are inferred.
-const SAMPLE_ROWS: usize = 1_000;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// A row's values by column name. They are JSON text, so that numbers are never rounded.
 pub(super) type Cells = BTreeMap<String, Box<RawValue>>;
@@ -30,6 +28,12 @@ pub(super) struct Schema {
     /// The columns whose type can hold a vector.
     pub(super) vector_columns: Vec<String>,
     pub(super) primary_key: Vec<String>,
+    /// The columns that are imported only if an option names them.
+    pub(super) ignored_columns: Vec<String>,
+    /// The dimensions of all vectors, if the format states them.
+    pub(super) dimensions: Option<u32>,
+    /// Whether a row's position is a line number.
+    pub(super) has_line_numbers: bool,
     /// Whether rows may have columns that are not listed.
     pub(super) is_open: bool,
     /// Whether the format has only text, so that numbers and booleans must be inferred.
@@ -40,7 +44,9 @@ pub(super) struct Schema {
 
 /// One row of a [`TabularInput`].
 pub(super) struct Record {
-    /// The line number in JSON Lines, and otherwise the row number. Both start at 1.
+    /// The row's file, if the source has several or is documents.
+    pub(super) file: Option<Arc<str>>,
+    /// The line number or the row number within the file or table. Both start at 1.
     pub(super) position: u64,
     pub(super) cells: Cells,
     /// Set if the row is malformed, in which case `cells` is incomplete.
@@ -55,34 +61,22 @@ pub(super) struct Defect {
 }
 
 impl Record {
+    pub(super) fn new(position: u64, cells: Cells) -> Self {
+        Self { file: None, position, cells, defect: None }
+    }
+
+    /// Returns a row that could not be split into cells.
+    pub(super) fn malformed(position: u64, reason: String, original: &(impl Serialize + ?Sized)) -> Self {
+        Self { defect: Some(Defect { reason, original: to_cell(original) }), ..Self::new(position, Cells::new()) }
+    }
+
     /// Parses a JSON object.
     pub(super) fn from_json(position: u64, json: &[u8]) -> Self {
         match serde_json::from_slice(json) {
-            Ok(cells) => Self { position, cells, defect: None },
+            Ok(cells) => Self::new(position, cells),
             Err(error) => {
-                let reason = format!("not a JSON object: {error}");
-                let original = String::from_utf8_lossy(json);
-                Self { position, cells: Cells::new(), defect: Some(Defect { reason, original: to_cell(&original) }) }
+                Self::malformed(position, format!("not a JSON object: {error}"), &String::from_utf8_lossy(json))
             }
         }
     }
-}
-
-/// Reads JSON Lines with arbitrary fields. The columns are those of the first rows.
-pub(super) fn from_json_lines(mut reader: ImportReader) -> Result<TabularInput, ImportInputError> {
-    let lines = iter::from_fn(move || reader.next_raw_line().transpose()).fuse();
-    let mut records = lines.map(|line| line.map(|(number, json)| Record::from_json(number, &json)));
-    let sample = records.by_ref().take(SAMPLE_ROWS).collect::<Result<Vec<Record>, _>>()?;
-
-    let columns: BTreeSet<&String> = sample.iter().flat_map(|record| record.cells.keys()).collect();
-    let schema = Schema { columns: columns.into_iter().cloned().collect(), is_open: true, ..Schema::default() };
-
-    let records = sample.into_iter().map(Ok).chain(records);
-    Ok(TabularInput { schema, rows: None, records: Box::new(records) })
-}
-
-/// Returns a table of `rows` rows without columns, to pair with a vector file.
-pub(super) fn without_columns(rows: u64) -> TabularInput {
-    let records = (1..=rows).map(|position| Ok(Record { position, cells: Cells::new(), defect: None }));
-    TabularInput { schema: Schema::default(), rows: Some(rows), records: Box::new(records) }
 }

@@ -8,7 +8,7 @@ use super::reader::{CHUNK_BYTES, CHUNK_FLUSH_INTERVAL, ImportInputError};
 use super::report::{MAX_LISTED_FAILURES, RejectsFile, Totals, find_problem};
 use super::source::{ImportSource, Row};
 use super::upload::{upload_to, with_session};
-use super::{ImportArgs, progress_bar, run_blocking};
+use super::{ImportArgs, progress_bar, run_blocking, stale_passages};
 use crate::output::error::CommandError;
 use crate::output::{pluralize, print_stderr};
 use atoll_client::{Client, Method, path};
@@ -64,7 +64,7 @@ pub(super) async fn run(
     settings: &CollectionSettings,
     mut source: ImportSource,
 ) -> Result<Outcome, CommandError> {
-    let checkpoint = CheckpointFile::locate(args, client);
+    let checkpoint = CheckpointFile::locate(args, &source.info.files, client);
     let saved = match &checkpoint {
         Some(file) if !args.restart => file.load(client, args.rejects.as_deref()).await,
         Some(_) | None => None,
@@ -93,6 +93,7 @@ pub(super) async fn run(
     // The coordinator aborts an idle request, so skip rows before the first one starts.
     let source = run_blocking(move || Ok(source.seek().map(|()| source)?)).await?;
     let bar = progress_bar(source.info.rows).with_position(transfer.outcome.totals.source_rows);
+    let documents = source.info.documents.clone();
     let result = transfer.send_all(source, &bar).await;
     bar.finish_and_clear();
 
@@ -104,6 +105,11 @@ pub(super) async fn run(
     result?;
 
     if outcome.problem.is_none() {
+        // An import of only some passages does not show which others are stale.
+        if let Some(documents) = documents.filter(|_| args.skip == 0 && args.limit.is_none()) {
+            outcome.totals.deleted = stale_passages::delete(args, client, &documents).await?;
+        }
+
         transfer.checkpoint.iter().for_each(CheckpointFile::remove);
         outcome.entries_after = count_entries(args, client, outcome.session.as_deref()).await;
     }
@@ -185,13 +191,13 @@ impl Transfer<'_> {
         self.outcome.totals.without_vector += written.min(without_vector as u64);
 
         rejected.extend(segment.rejected.iter().map(|(row, problem)| (row, problem.clone())));
-        rejected.sort_by_key(|(row, _)| row.position);
+        rejected.sort_by_key(|(row, _)| row.index);
         self.outcome.totals.failed += segment.rejected.len() as u64;
         for (row, problem) in rejected {
             if let Some(rejects) = &mut self.rejects {
                 rejects.append(row, &problem)?;
             }
-            self.outcome.totals.list_failure(row.position, problem);
+            self.outcome.totals.list_failure(row, problem);
         }
 
         Ok(())

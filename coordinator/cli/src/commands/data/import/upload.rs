@@ -103,8 +103,11 @@ pub(crate) async fn upload_to<I: Send + 'static>(
 pub(super) fn explain_input_error(error: &ImportInputError, written: Option<u64>) -> CommandError {
     let cause = CommandError::from_chain(error);
     let hint = match error {
-        ImportInputError::Read { .. } | ImportInputError::ReadRow { .. } => RETRY_HINT,
-        ImportInputError::CountMismatch { .. } if written.is_none() => return cause,
+        ImportInputError::Open { .. } | ImportInputError::CountMismatch { .. } if written.is_none() => return cause,
+        ImportInputError::Read { .. }
+        | ImportInputError::ReadRow { .. }
+        | ImportInputError::Open { .. }
+        | ImportInputError::InFile { .. } => RETRY_HINT,
         ImportInputError::CountMismatch { .. } => {
             "they may have the wrong vectors, so import them again from matching files"
         }

@@ -7,22 +7,38 @@ use csv::{ByteRecord, ReaderBuilder};
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, Read};
 
-/// Reads the header.
-pub(in super::super) fn open(
+/// The delimiters that are detected, in order of preference. Excel uses semicolons in many locales.
+const DELIMITERS: [u8; 4] = *b",;\t|";
+
+/// Reads the header. Without a `delimiter`, the header reveals it.
+pub(super) fn open(
     mut input: impl BufRead + Send + 'static,
-    delimiter: u8,
+    delimiter: Option<u8>,
 ) -> Result<TabularInput, ImportInputError> {
-    let header_error = |source| ImportInputError::Read { line: 1, source };
+    let header_error = |source| ImportInputError::Read { line: 1, source: explain_early_end(source) };
     if input.fill_buf().map_err(header_error)?.starts_with(UTF8_BOM) {
         input.consume(UTF8_BOM.len());
     }
+
+    let head = input.fill_buf().map_err(header_error)?;
+    // Excel accepts a first line that states the delimiter.
+    let delimiter = if let [b's', b'e', b'p', b'=', stated, b'\r' | b'\n', ..] = *head {
+        input.consume(b"sep=;".len());
+        stated
+    } else {
+        delimiter.unwrap_or_else(|| detect_delimiter(head))
+    };
 
     let input = QuoteChecker { input, delimiter, state: CellState::Start, line: 1, quote_line: 1 };
     let reader = ReaderBuilder::new().delimiter(delimiter).has_headers(false).flexible(true).from_reader(input);
     let mut rows = reader.into_byte_records().map(|row| row.map_err(to_io_error)).peekable();
 
     let header = rows.next().unwrap_or_else(|| Err(io::Error::other("the file is empty; it needs a header row")));
-    let columns = to_texts(&header.map_err(header_error)?);
+    let mut columns = to_texts(&header.map_err(header_error)?);
+    for (index, name) in columns.iter_mut().enumerate().filter(|(_, name)| name.is_empty()) {
+        // pandas writes its index without a name, and reads it with this one.
+        *name = format!("Unnamed: {index}");
+    }
     if columns.iter().collect::<BTreeSet<_>>().len() < columns.len() {
         return Err(header_error(io::Error::other("the header row repeats a name; give each column its own name")));
     }
@@ -39,7 +55,22 @@ pub(in super::super) fn open(
         Some(record.map_err(|source| ImportInputError::ReadRow { row: position, source }))
     });
 
+    // Excel writes rows that once had content as a line of delimiters.
+    let records = records.filter(|record| !record.as_ref().is_ok_and(is_blank));
     Ok(TabularInput { schema, rows: None, records: Box::new(records) })
+}
+
+/// Returns the most frequent delimiter in the first row, outside of quotes.
+fn detect_delimiter(head: &[u8]) -> u8 {
+    let unquoted = head.trim_ascii_start().split(|byte| *byte == b'"').step_by(2).flatten();
+    let header: Vec<u8> = unquoted.copied().take_while(|byte| !b"\r\n".contains(byte)).collect();
+
+    let count = |delimiter: &u8| header.iter().filter(|byte| *byte == delimiter).count();
+    DELIMITERS.into_iter().rev().max_by_key(count).unwrap_or(b',')
+}
+
+fn is_blank(record: &Record) -> bool {
+    record.defect.is_none() && record.cells.len() > 1 && record.cells.values().all(|cell| cell.get() == "null")
 }
 
 fn to_record(position: u64, columns: &[String], row: &ByteRecord) -> Record {
@@ -51,7 +82,10 @@ fn to_record(position: u64, columns: &[String], row: &ByteRecord) -> Record {
     let mut cells = Cells::new();
     for (column, cell) in columns.iter().zip(row) {
         let Ok(text) = std::str::from_utf8(cell) else {
-            reason = Some(format!("column `{column}` is not UTF-8; convert the file with `iconv`"));
+            reason = Some(format!(
+                "column `{column}` is not UTF-8; save the file as \"CSV UTF-8\" in Excel, or convert it with \
+                 `iconv -f cp1252 -t utf-8`"
+            ));
             continue;
         };
         let value = if text.is_empty() { None } else { Some(text) };
@@ -59,7 +93,7 @@ fn to_record(position: u64, columns: &[String], row: &ByteRecord) -> Record {
     }
 
     let defect = reason.map(|reason| Defect { reason, original: to_cell(&to_texts(row)) });
-    Record { position, cells, defect }
+    Record { defect, ..Record::new(position, cells) }
 }
 
 fn to_texts(row: &ByteRecord) -> Vec<String> {
@@ -138,7 +172,7 @@ mod tests {
     use super::*;
 
     fn read(text: &'static str) -> Result<Vec<Record>, ImportInputError> {
-        open(text.as_bytes(), b',')?.records.collect()
+        open(text.as_bytes(), None)?.records.collect()
     }
 
     #[test]
@@ -146,6 +180,14 @@ mod tests {
         let records = read("\u{feff}\"n,\",text\r\n5\" nail,\"a,\n\"\"b\"\"\"\r\n\"\",\"c\"").unwrap();
         let rows: Vec<String> = records.iter().map(|record| to_cell(&record.cells).get().to_owned()).collect();
         assert_eq!(rows, [r#"{"n,":"5\" nail","text":"a,\n\"b\""}"#, r#"{"n,":null,"text":"c"}"#]);
+    }
+
+    #[test]
+    fn delimiter_is_detected_and_blank_rows_are_skipped() {
+        for text in ["\"a,b,c\";d\r\n1,5;2\r\n;\r\n", "a,b,c\td\t\t\t\n1,5\t2\t\t\t", "sep=|\r\na,b,c|d\r\n1,5|2"] {
+            let records = read(text).unwrap();
+            assert_eq!((records.len(), records[0].cells["a,b,c"].get()), (1, "\"1,5\""), "{text}");
+        }
     }
 
     #[test]

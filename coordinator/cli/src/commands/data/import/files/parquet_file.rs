@@ -29,7 +29,7 @@ thread_local! {
 }
 
 /// Reads the footer. Fails if the file is truncated or uses an unsupported codec.
-pub(in super::super) fn open(path: &Path) -> io::Result<TabularInput> {
+pub(super) fn open(path: &Path) -> io::Result<TabularInput> {
     let file = File::open(path)?;
     let reader = catch_panic(|| SerializedFileReader::new(file)).map_err(|reason| {
         io::Error::other(format!("the file is truncated or is not Parquet ({reason}); copy it again"))
@@ -55,7 +55,7 @@ pub(in super::super) fn open(path: &Path) -> io::Result<TabularInput> {
     let mut reader = RowIter::from_file_into(Box::new(reader));
     let records = (1_u64..).map_while(move |position| {
         let cells = catch_panic(|| Ok(reader.next().transpose()?.map(|row| to_cells(&row, &root))));
-        let record = cells.transpose()?.map(|cells| Record { position, cells, defect: None });
+        let record = cells.transpose()?.map(|cells| Record::new(position, cells));
         Some(record.map_err(|reason| {
             let message =
                 format!("the Parquet data is corrupt or unsupported ({reason}); copy it again, or {REWRITE_HINT}");

@@ -1,19 +1,26 @@
-//! Reads files that hold only vectors, in row-major order:
+//! Reads files that hold only vectors:
 //!
-//! - NumPy's `.npy`, with a 2-dimensional array of floats.
+//! - NumPy's `.npy`, with a 2-dimensional array of floats in C or Fortran order.
 //! - fvecs: each row is its dimension count as a little-endian `u32`, followed by `f32` values.
 //! - f16bin: the row count and the dimension count as little-endian `u32`, followed by `f16` values.
 
 use super::format::{self, Format};
+use crate::commands::data::import::field::to_cell;
+use crate::commands::data::import::reader::ImportInputError;
+use crate::commands::data::import::table::{Cells, Record, Schema, TabularInput};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use npyz::{DType, NpyHeader, Order};
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::io::{self, BufRead, BufReader, Cursor, Read, Seek};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const F16BIN_HEADER_BYTES: u64 = 8;
 const FVECS_PREFIX_BYTES: u64 = 4;
+/// An array in Fortran order is transposed in blocks of about this size.
+const TRANSPOSED_BLOCK_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Reads a vector file row by row.
 pub(crate) struct VectorReader {
@@ -24,6 +31,7 @@ pub(crate) struct VectorReader {
 }
 
 /// The arrangement of a file's bytes.
+#[derive(Clone, Copy)]
 struct Layout {
     rows: u64,
     dimensions: u32,
@@ -67,13 +75,19 @@ impl VectorReader {
     }
 
     /// Like [`Self::open`], for a known format.
-    pub(crate) fn open_as(path: &Path, format: Format) -> io::Result<Self> {
+    pub(super) fn open_as(path: &Path, format: Format) -> io::Result<Self> {
         let file = File::open(path)?;
         let len_bytes = file.metadata()?.len();
         let mut reader = BufReader::new(file);
 
         let layout = match format {
-            Format::Npy => read_npy_header(&mut reader)?,
+            Format::Npy => match read_npy_header(&mut reader)? {
+                (layout, Order::C) => layout,
+                (layout, Order::Fortran) => {
+                    let rows = Transposer { file: reader.into_inner(), layout, next_row: 0, block: Cursor::default() };
+                    return Self::with_layout(Box::new(rows), layout, len_bytes);
+                }
+            },
             Format::Fvecs => {
                 let dimensions = read_u32(&mut reader)?;
                 reader.rewind()?;
@@ -81,8 +95,8 @@ impl VectorReader {
                     Layout { rows: 1, dimensions, header_bytes: 0, prefix_bytes: FVECS_PREFIX_BYTES, float_bytes: 4 };
                 Layout { rows: len_bytes.div_ceil(row.row_bytes()), ..row }
             }
-            Format::F16bin | Format::Jsonl => return Self::from_f16bin(Box::new(reader), len_bytes),
-            Format::Parquet | Format::Csv | Format::Tsv => {
+            Format::F16bin | Format::Jsonl | Format::Json => return Self::from_f16bin(Box::new(reader), len_bytes),
+            Format::Parquet | Format::Csv | Format::Tsv | Format::Text => {
                 return Err(invalid("expected .npy, .fvecs or f16bin; import a table directly, with --vector-column"));
             }
         };
@@ -178,9 +192,65 @@ impl VectorReader {
         let bytes: Vec<u8> = row.iter().flat_map(|value| value.to_le_bytes()).collect();
         Ok(Some(STANDARD.encode(bytes)))
     }
+
+    /// Returns a table whose only column is the vector.
+    pub(super) fn into_table(mut self) -> TabularInput {
+        let schema =
+            Schema { columns: vec!["vector".to_owned()], dimensions: Some(self.dimensions()), ..Schema::default() };
+        let rows = Some(self.rows());
+
+        let records = (1..).map_while(move |row| {
+            let base64 = self.next_base64().map_err(|source| ImportInputError::ReadRow { row, source }).transpose()?;
+            let cell = base64.map(|base64| to_cell(&BTreeMap::from([("b64", base64)])));
+            Some(cell.map(|cell| Record::new(row, Cells::from([("vector".to_owned(), cell)]))))
+        });
+        TabularInput { schema, rows, records: Box::new(records) }
+    }
 }
 
-fn read_npy_header(reader: &mut BufReader<File>) -> io::Result<Layout> {
+/// Returns the rows of an array that is stored column by column, as that of a data frame is.
+struct Transposer {
+    file: File,
+    layout: Layout,
+    /// The first row after `block`.
+    next_row: u64,
+    block: Cursor<Vec<u8>>,
+}
+
+impl Transposer {
+    fn read_block(&mut self) -> io::Result<Vec<u8>> {
+        let Layout { rows, dimensions, header_bytes, float_bytes, .. } = self.layout;
+        let row_bytes = self.layout.row_bytes();
+        let block_rows = TRANSPOSED_BLOCK_BYTES.div_ceil(row_bytes).min(rows - self.next_row);
+
+        let mut block = vec![0; (block_rows * row_bytes) as usize];
+        let mut column = vec![0; (block_rows * float_bytes) as usize];
+        for dimension in 0..u64::from(dimensions) {
+            self.file.read_exact_at(&mut column, header_bytes + (dimension * rows + self.next_row) * float_bytes)?;
+
+            let start = (dimension * float_bytes) as usize;
+            let floats = column.chunks_exact(float_bytes as usize);
+            for (row, float) in block.chunks_exact_mut(row_bytes as usize).zip(floats) {
+                row[start..start + float.len()].copy_from_slice(float);
+            }
+        }
+
+        self.next_row += block_rows;
+        Ok(block)
+    }
+}
+
+impl Read for Transposer {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.block.fill_buf()?.is_empty() {
+            self.block = Cursor::new(self.read_block()?);
+        }
+
+        self.block.read(buffer)
+    }
+}
+
+fn read_npy_header(reader: &mut BufReader<File>) -> io::Result<(Layout, Order)> {
     let header = NpyHeader::from_reader(&mut *reader)
         .map_err(|error| invalid(format!("the .npy header is truncated or invalid: {error}")))?;
 
@@ -188,25 +258,24 @@ fn read_npy_header(reader: &mut BufReader<File>) -> io::Result<Layout> {
         DType::Plain(name) => [2_u64, 4, 8].into_iter().find(|bytes| name.to_string() == format!("<f{bytes}")),
         DType::Array(..) | DType::Record(_) => None,
     };
-    let (Some(float_bytes), &[rows, dimensions], Order::C) = (float_bytes, header.shape(), header.order()) else {
+    let (Some(float_bytes), &[rows, dimensions]) = (float_bytes, header.shape()) else {
         return Err(invalid(format!(
-            "expected a 2-dimensional float array in C order, but found {} of shape {:?} in {:?} order; \
+            "expected a 2-dimensional float array, but found {} of shape {:?}; \
              convert it with `numpy.ascontiguousarray(numpy.vstack(array), \"<f4\")`",
             header.dtype().descr(),
-            header.shape(),
-            header.order()
+            header.shape()
         )));
     };
 
     let dimensions = u32::try_from(dimensions).map_err(|_| invalid("the array has too many columns"))?;
-    Ok(Layout { rows, dimensions, header_bytes: reader.stream_position()?, prefix_bytes: 0, float_bytes })
+    let layout = Layout { rows, dimensions, header_bytes: reader.stream_position()?, prefix_bytes: 0, float_bytes };
+    Ok((layout, header.order()))
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use std::io::Cursor;
 
     fn encode(rows: u32, dimensions: u32, values: &[f32]) -> Vec<u8> {
         let mut bytes = Vec::new();

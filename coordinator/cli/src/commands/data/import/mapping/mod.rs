@@ -1,10 +1,19 @@
 //! Maps a source's columns to the fields of an entry.
 
+pub(super) mod literal;
+mod member_path;
+pub(super) mod numbered_columns;
+#[cfg(test)]
+mod tests;
+
 use super::field::{EntryField, infer_type, to_cell, to_text};
+use super::reader::SERVER_ASSIGNED_FIELDS;
 use super::table::{Cells, Defect, Record, Schema};
+use crate::output::to_single_line;
 use atoll_proto::Namespace;
 use atoll_proto::types::exact_number;
 use atoll_proto::types::json::PlainJson;
+use member_path::MemberPath;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +23,23 @@ use std::collections::{BTreeMap, BTreeSet};
 const REJECTED_ROW_FIELD: &str = "rejected_row";
 /// The namespace if the source has none. The LangChain adapter has the same default.
 const DEFAULT_NAMESPACE: &str = "default";
+/// The names under which pandas stores a data frame's unnamed index.
+const INDEX_COLUMNS: [&str; 2] = ["Unnamed: 0", "__index_level_0__"];
+/// The layout of the tables of LlamaIndex's `PGVectorStore`, whose `id` is only a serial number.
+const LLAMA_INDEX_LAYOUT: Layout = &[
+    (EntryField::Key, "node_id"),
+    (EntryField::Value, "text"),
+    (EntryField::Vector, "embedding"),
+    (EntryField::Metadata, "metadata_"),
+];
+/// An error abbreviates a longer list of columns.
+const MAX_COLUMN_LIST_CHARS: usize = 500;
 
-/// The options that map columns. An empty column name turns off the detection for that field.
+/// The column of each field in a framework's table.
+type Layout = &'static [(EntryField, &'static str)];
+
+/// The options that map columns. An empty column name turns off the detection for that field. A
+/// name such as `payload.user_id` selects a member of a JSON column.
 #[derive(Debug, Clone, Default, PartialEq, clap::Args)]
 #[command(next_help_heading = "Column mapping")]
 pub(super) struct MappingOptions {
@@ -25,17 +49,18 @@ pub(super) struct MappingOptions {
     /// Column with the namespace.
     #[arg(long, value_name = "COLUMN")]
     namespace_column: Option<String>,
-    /// Column with the key (default: the primary key, `key`, `id` or `_id`).
-    #[arg(long, value_name = "COLUMN")]
-    key_column: Option<String>,
-    /// Use row numbers as keys, starting at 0.
+    /// Column with the key (default: the primary key, `key`, `id` or `_id`). The values of several
+    /// columns are joined with colons.
+    #[arg(long, value_name = "COLUMN,…", value_delimiter = ',')]
+    key_column: Vec<String>,
+    /// Use row numbers as keys, starting at 0 and continuing through all files.
     #[arg(long, conflicts_with = "key_column")]
     pub(super) row_keys: bool,
     /// Column with the text (default: `value`, `text`, `content`, `document` or `page_content`).
     #[arg(long, value_name = "COLUMN")]
     value_column: Option<String>,
     /// Column with the vector (default: the only column of a vector type, `vector`, `embedding`,
-    /// `embeddings` or `emb`).
+    /// `embeddings` or `emb`, or else numbered columns such as 0,1,2).
     #[arg(long, value_name = "COLUMN", conflicts_with = "vectors")]
     vector_column: Option<String>,
     /// Column with the tags, as a list or separated by commas (default: `tags`).
@@ -57,11 +82,29 @@ pub(super) struct MappingOptions {
 }
 
 impl MappingOptions {
+    /// Returns the namespace of the rows that have no namespace column.
+    pub(super) fn fixed_namespace(&self) -> &str {
+        self.namespace.as_ref().map_or(DEFAULT_NAMESPACE, |namespace| namespace.as_str())
+    }
+
+    /// Returns the options that apply to a source without columns.
+    pub(super) fn without_columns(&self) -> Self {
+        Self { namespace: self.namespace.clone(), ..Self::default() }
+    }
+
+    /// Returns the columns and paths that the options assign to a field or exclude.
+    fn named_columns(&self) -> Vec<&str> {
+        let stated = self.stated_columns().into_iter().filter_map(|(_, column)| column);
+        let excluded = self.exclude_columns.iter().map(String::as_str);
+        stated.chain(excluded).filter(|column| !column.is_empty()).collect()
+    }
+
     /// Returns the column that the options state for each field. `None` leaves the field to
     /// detection, and an empty name means that it has no column.
     fn stated_columns(&self) -> [(EntryField, Option<&str>); 8] {
         let namespace = if self.namespace.is_some() { Some("") } else { self.namespace_column.as_deref() };
-        let key = if self.row_keys { Some("") } else { self.key_column.as_deref() };
+        let has_no_single_key = self.row_keys || self.key_column.len() > 1;
+        let key = if has_no_single_key { Some("") } else { self.key_column.first().map(String::as_str) };
 
         [
             (EntryField::Namespace, namespace),
@@ -80,6 +123,12 @@ impl MappingOptions {
 #[derive(Debug)]
 pub(super) struct Mapping {
     columns: BTreeMap<EntryField, String>,
+    /// The columns of a key that has several, or else empty. They also become metadata.
+    key_parts: Vec<String>,
+    /// The members of JSON columns that are used like columns.
+    paths: Vec<MemberPath>,
+    /// The columns that are omitted although no option excludes them.
+    ignored_columns: Vec<String>,
     /// The fields that are detected again in a row that lacks their column.
     detected_per_row: BTreeSet<EntryField>,
     options: MappingOptions,
@@ -92,54 +141,77 @@ impl Mapping {
     /// Applies the options, and detects the columns of the other fields. The error states which
     /// option is needed.
     pub(super) fn resolve(options: &MappingOptions, schema: &Schema) -> Result<Self, String> {
-        let stated = options.stated_columns();
-        let all_columns = schema.columns.join(", ");
-        let mut unused: Vec<&str> = schema.columns.iter().map(String::as_str).collect();
-
-        let named = stated.iter().filter_map(|(_, column)| *column).filter(|column| !column.is_empty());
-        let named: Vec<&str> = named.chain(options.exclude_columns.iter().map(String::as_str)).collect();
-        let text_columns = options.text_columns.iter().map(String::as_str);
-        if let Some(name) = named.iter().copied().chain(text_columns).find(|name| !unused.contains(name)) {
-            return Err(format!("the source has no column `{name}`; its columns are: {all_columns}"));
+        let named = options.named_columns();
+        let mut key_parts = if options.key_column.len() > 1 { options.key_column.clone() } else { Vec::new() };
+        let paths = find_paths(named.iter().copied().chain(key_parts.iter().map(String::as_str)), schema)?;
+        if let Some(name) = options.text_columns.iter().find(|name| !schema.columns.contains(name)) {
+            return Err(unknown_column(name, schema));
         }
+
+        let layout = find_layout(schema);
+        let mut unused: Vec<&str> = schema.columns.iter().map(String::as_str).collect();
         unused.retain(|column| !named.contains(column));
 
         let mut columns = BTreeMap::new();
         let mut detected_per_row = BTreeSet::new();
-        for (field, column) in stated {
+        for (field, column) in options.stated_columns() {
             // Keys from different columns could collide, so a row without the key's is rejected.
             if schema.is_open && column.is_none() && field != EntryField::Key {
                 detected_per_row.insert(field);
             }
 
-            let column = match column {
-                Some(column) => Some(column).filter(|column| !column.is_empty()),
-                None => detect(field, schema, &unused, columns.get(&EntryField::Namespace))?,
+            let found = match column {
+                Some("") => Vec::new(),
+                Some(column) => vec![column],
+                None => detect(field, schema, layout, &unused, columns.get(&EntryField::Namespace))?,
             };
-            if let Some(column) = column {
-                unused.retain(|other| *other != column);
-                columns.insert(field, column.to_owned());
+            match found.as_slice() {
+                [] => {}
+                [column] => {
+                    unused.retain(|other| other != column);
+                    columns.insert(field, (*column).to_owned());
+                }
+                several => key_parts = several.iter().map(|column| (*column).to_owned()).collect(),
             }
         }
 
-        if !options.row_keys && !columns.contains_key(&EntryField::Key) {
+        let key_sources = [options.row_keys, columns.contains_key(&EntryField::Key), !key_parts.is_empty()];
+        if !key_sources.contains(&true) {
+            let all_columns = list_columns(schema);
             return Err(format!("no key column found; pass --row-keys, or --key-column with one of: {all_columns}"));
         }
+        debug_assert_eq!(key_sources.iter().filter(|is_used| **is_used).count(), 1, "keys have exactly one source");
 
-        debug_assert_ne!(options.row_keys, columns.contains_key(&EntryField::Key), "keys have exactly one source");
-        let infers_types = schema.is_untyped;
-        let keeps_nulls = !schema.langchain_layout.is_empty();
-        Ok(Self { columns, detected_per_row, options: options.clone(), infers_types, keeps_nulls })
+        Ok(Self {
+            columns,
+            key_parts,
+            paths,
+            ignored_columns: find_ignored(schema, layout, &unused),
+            detected_per_row,
+            options: options.clone(),
+            infers_types: schema.is_untyped,
+            keeps_nulls: !schema.langchain_layout.is_empty(),
+        })
+    }
+
+    /// Returns whether the value has a column, or an option says that it has none. A path does not
+    /// count, because no row may have its member.
+    pub(super) fn is_value_settled(&self) -> bool {
+        let has_column = self.columns.get(&EntryField::Value).is_some_and(|column| !self.is_path(column));
+        has_column || self.options.value_column.as_deref() == Some("")
     }
 
     /// Returns one line per field that names its source. `vector_file` replaces the vector column.
     pub(super) fn describe(&self, schema: &Schema, vector_file: Option<&str>) -> Vec<String> {
         let mut sources = BTreeMap::from([
-            (EntryField::Namespace, format!("\"{}\"", self.fixed_namespace())),
+            (EntryField::Namespace, format!("\"{}\"", self.options.fixed_namespace())),
             (EntryField::Key, "the row number".to_owned()),
         ]);
         for (field, column) in &self.columns {
             sources.insert(*field, format!("column `{column}`"));
+        }
+        if !self.key_parts.is_empty() {
+            sources.insert(EntryField::Key, format!("columns `{}`, joined with colons", self.key_parts.join("`, `")));
         }
         if let Some(file) = vector_file {
             sources.insert(EntryField::Vector, file.to_owned());
@@ -151,6 +223,9 @@ impl Mapping {
             schema.columns.iter().map(String::as_str).filter(|name| self.is_unmapped(name)).collect();
         if !others.is_empty() {
             lines.push(format!("added to metadata: {}", others.join(", ")));
+        }
+        if !self.ignored_columns.is_empty() {
+            lines.push(format!("ignored: {}", self.ignored_columns.join(", ")));
         }
 
         lines
@@ -164,7 +239,15 @@ impl Mapping {
         record: Record,
         vector_base64: Option<String>,
     ) -> (Vec<u8>, Option<String>) {
-        let Record { cells, defect, .. } = record;
+        let Record { mut cells, mut defect, .. } = record;
+        if let Some(original) = cells.remove(REJECTED_ROW_FIELD) {
+            let reason = format!("the entry is incomplete; correct it, and remove `{REJECTED_ROW_FIELD}`");
+            defect = Some(Defect { reason, original });
+        }
+        for path in &self.paths {
+            path.extract(&mut cells, self.key_parts.contains(&path.name));
+        }
+
         let mut columns = self.columns_of_row(&cells);
         let others =
             cells.iter().filter(|(name, _)| self.is_unmapped(name) && !columns.values().any(|used| used == name));
@@ -172,7 +255,7 @@ impl Mapping {
 
         let mut entry: BTreeMap<&str, Box<RawValue>> = BTreeMap::new();
         if !columns.contains_key(&EntryField::Namespace) {
-            entry.insert("namespace", to_cell(self.fixed_namespace()));
+            entry.insert("namespace", to_cell(self.options.fixed_namespace()));
         }
         if self.options.row_keys {
             entry.insert("key", to_cell(&index.to_string()));
@@ -183,6 +266,11 @@ impl Mapping {
         }
 
         let mut reasons = Vec::new();
+        match self.join_key_parts(&cells) {
+            Ok(key) => entry.extend(key.map(|key| ("key", to_cell(&key)))),
+            Err(reason) => reasons.push(reason),
+        }
+
         for (field, column) in columns {
             let cell = match cells.get(column) {
                 Some(cell) => cell,
@@ -212,6 +300,25 @@ impl Mapping {
         // A cell may hold indented JSON, in which a newline can only be white space.
         let line = to_cell(&entry).get().replace('\n', " ");
         (line.into_bytes(), rejection)
+    }
+
+    /// Returns the key if it has several columns. Colons in all parts but the first are escaped, so
+    /// that different rows cannot get the same key.
+    fn join_key_parts(&self, cells: &Cells) -> Result<Option<String>, String> {
+        let mut key: Option<String> = None;
+        for column in &self.key_parts {
+            let cell = cells.get(column).map_or(RawValue::NULL, |cell| &**cell);
+            let part = EntryField::Key.convert(cell).map_err(|reason| format!("column `{column}` {reason}"))?;
+            let part = part.and_then(|part| serde_json::from_str::<String>(part.get()).ok());
+            let part = part.ok_or_else(|| format!("column `{column}` is not valid Unicode"))?;
+
+            key = Some(match key {
+                Some(start) => format!("{start}:{}", part.replace('%', "%25").replace(':', "%3A")),
+                None => part,
+            });
+        }
+
+        Ok(key)
     }
 
     /// Returns the column of each field in one row.
@@ -257,6 +364,9 @@ impl Mapping {
                 cell.to_owned()
             };
 
+            if value.get() == "null" && !self.keeps_nulls {
+                continue;
+            }
             if !exact_number::is_exact_object(format!("{{\"\":{value}}}").as_bytes()) {
                 return Err(format!(
                     "column `{name}` has a number with more digits than a 64-bit integer or a double can store; \
@@ -276,26 +386,64 @@ impl Mapping {
         Ok(Some(to_cell(&metadata)))
     }
 
-    fn fixed_namespace(&self) -> &str {
-        self.options.namespace.as_ref().map_or(DEFAULT_NAMESPACE, |namespace| namespace.as_str())
+    fn is_path(&self, name: &str) -> bool {
+        self.paths.iter().any(|path| path.name == name)
     }
 
     fn is_unmapped(&self, name: &str) -> bool {
-        !self.columns.values().chain(&self.options.exclude_columns).any(|column| column == name)
+        let mut used = self.columns.values().chain(&self.options.exclude_columns).chain(&self.ignored_columns);
+        !used.any(|column| column == name) && !self.is_path(name)
     }
 }
 
-/// Finds a field's column among the `unused` ones. Fails if a guess could lose data.
+/// Parses the `names` that are not columns as paths.
+fn find_paths<'a>(names: impl Iterator<Item = &'a str>, schema: &Schema) -> Result<Vec<MemberPath>, String> {
+    let names: BTreeSet<&str> = names.filter(|name| !schema.columns.iter().any(|column| column == name)).collect();
+    let parse = |name| MemberPath::parse(name, &schema.columns).ok_or_else(|| unknown_column(name, schema));
+    names.into_iter().map(parse).collect()
+}
+
+fn unknown_column(name: &str, schema: &Schema) -> String {
+    format!("the source has no column `{name}`; its columns are: {}", list_columns(schema))
+}
+
+fn list_columns(schema: &Schema) -> String {
+    to_single_line(&schema.columns.join(", "), Some(MAX_COLUMN_LIST_CHARS))
+}
+
+/// Returns the column of each field if a framework has created the table, and otherwise nothing.
+fn find_layout(schema: &Schema) -> Layout {
+    let has = |name: &str| schema.columns.iter().any(|column| column == name);
+    if LLAMA_INDEX_LAYOUT.iter().all(|(_, name)| has(name)) { LLAMA_INDEX_LAYOUT } else { schema.langchain_layout }
+}
+
+/// Returns the `unused` columns that only describe how the source stored its rows.
+fn find_ignored(schema: &Schema, layout: Layout, unused: &[&str]) -> Vec<String> {
+    let has = |name: &str| schema.columns.iter().any(|column| column == name);
+    let has_api_entries = schema.is_open && has("namespace") && has("key");
+
+    let is_ignored = |column: &str| {
+        INDEX_COLUMNS.contains(&column)
+            || schema.ignored_columns.iter().any(|ignored| ignored == column)
+            || (has_api_entries && SERVER_ASSIGNED_FIELDS.contains(&column))
+            || (layout == LLAMA_INDEX_LAYOUT && column == "id")
+    };
+    unused.iter().copied().filter(|column| is_ignored(column)).map(str::to_owned).collect()
+}
+
+/// Finds a field's column among the `unused` ones. Only a key may have several. Fails if a guess
+/// could lose data.
 fn detect<'a>(
     field: EntryField,
     schema: &'a Schema,
+    layout: Layout,
     unused: &[&'a str],
     namespace_column: Option<&String>,
-) -> Result<Option<&'a str>, String> {
+) -> Result<Vec<&'a str>, String> {
     let find = |name: &str| unused.iter().copied().find(|column| column.eq_ignore_ascii_case(name));
-    if !schema.langchain_layout.is_empty() {
-        let mapped = schema.langchain_layout.iter().find(|(mapped, _)| *mapped == field);
-        return Ok(mapped.and_then(|(_, name)| find(name)));
+    if !layout.is_empty() {
+        let mapped = layout.iter().find(|(mapped, _)| *mapped == field);
+        return Ok(mapped.and_then(|(_, name)| find(name)).into_iter().collect());
     }
 
     let candidates: Vec<&'a str> = if field == EntryField::Key {
@@ -306,96 +454,13 @@ fn detect<'a>(
         Vec::new()
     };
 
-    match candidates.as_slice() {
-        [only] => Ok(Some(*only)),
-        [] => Ok(field.column_names().iter().find_map(|name| find(name))),
-        several if field == EntryField::Key => Err(format!(
-            "the primary key has the columns {}; pass --namespace-column and --key-column, which must be unique together",
-            several.join(", ")
-        )),
-        several => {
-            Err(format!("several columns hold vectors; pass --vector-column with one of: {}", several.join(", ")))
-        }
+    if candidates.is_empty() {
+        return Ok(field.column_names().iter().find_map(|name| find(name)).into_iter().collect());
     }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    fn names(text: &str) -> Vec<String> {
-        text.split_whitespace().map(str::to_owned).collect()
+    if field == EntryField::Vector && candidates.len() > 1 {
+        let candidates = candidates.join(", ");
+        return Err(format!("several columns hold vectors; pass --vector-column with one of: {candidates}"));
     }
 
-    /// Maps `row` of JSON Lines whose sample is the line `sampled`.
-    fn map_after(options: &MappingOptions, sampled: &str, row: &str) -> Result<String, String> {
-        let columns = Record::from_json(1, sampled.as_bytes()).cells.into_keys().collect();
-        let mapping = Mapping::resolve(options, &Schema { columns, is_open: true, ..Schema::default() }).unwrap();
-        let (line, reason) = mapping.to_line(4, Record::from_json(5, row.as_bytes()), None);
-        reason.map_or_else(|| Ok(String::from_utf8(line).unwrap()), Err)
-    }
-
-    fn map(options: &MappingOptions, row: &str) -> String {
-        map_after(options, row, row).unwrap()
-    }
-
-    #[test]
-    fn common_names_apply_after_the_sample_unless_an_option_overrides_them() {
-        let sampled = r#"{"id":0}"#;
-        let row = r#"{"id":1,"namespace":"z","Text":"t","emb":[1]}"#;
-        assert_eq!(
-            map_after(&MappingOptions::default(), sampled, row).unwrap(),
-            r#"{"key":"1","namespace":"z","value":"t","vector":[1]}"#
-        );
-        let options = MappingOptions { value_column: Some(String::new()), ..MappingOptions::default() };
-        assert!(map_after(&options, sampled, row).unwrap().contains(r#""metadata":{"Text":"t"}"#));
-    }
-
-    #[test]
-    fn column_may_repeat_but_not_replace_a_metadata_member() {
-        let options = MappingOptions::default();
-        assert!(map(&options, r#"{"id":1,"metadata":{"a":[1, 2]},"a":[1,2]}"#).contains(r#"{"a":[1, 2]}"#));
-        let row = r#"{"id":1,"metadata":{"a":"inner"},"a":"outer"}"#;
-        let reason = map_after(&options, row, row).unwrap_err();
-        assert!(reason.contains("column `a`") && reason.contains("--exclude-columns"), "{reason}");
-    }
-
-    #[test]
-    fn common_names_are_detected_and_other_columns_become_metadata() {
-        assert_eq!(
-            map(&MappingOptions::default(), r#"{"id":17,"n":1.10,"none":null,"text":"t","emb":[1,0]}"#),
-            r#"{"key":"17","metadata":{"n":1.10},"namespace":"default","value":"t","vector":[1,0]}"#
-        );
-    }
-
-    #[test]
-    fn text_cells_are_converted() {
-        let options = MappingOptions { row_keys: true, exclude_columns: names("x"), ..MappingOptions::default() };
-        let row =
-            r#"{"vector":"[1. 2.]","tags":"a, b","metadata":"{\"a\":[\n1]}","created_at":"2024-05-06 07:08:09","x":1}"#;
-        let expected = concat!(
-            r#"{"created_at":"2024-05-06T07:08:09Z","key":"4","metadata":{"a":[ 1]},"namespace":"default","#,
-            r#""tags":["a","b"],"vector":"[1.,2.]"}"#
-        );
-        assert_eq!(map(&options, row), expected);
-    }
-
-    #[test]
-    fn ambiguous_or_unknown_columns_are_errors() {
-        let schema = Schema {
-            columns: names("tenant id a b"),
-            vector_columns: names("a b"),
-            primary_key: names("tenant id"),
-            ..Schema::default()
-        };
-        let mut options = MappingOptions::default();
-        assert!(Mapping::resolve(&options, &schema).unwrap_err().contains("--key-column"));
-        options.namespace_column = Some("tenant".to_owned());
-        assert!(Mapping::resolve(&options, &schema).unwrap_err().contains("--vector-column"));
-        options.vector_column = Some("c".to_owned());
-        assert!(Mapping::resolve(&options, &schema).unwrap_err().contains("no column `c`"));
-        options.vector_column = Some("b".to_owned());
-        assert_eq!(Mapping::resolve(&options, &schema).unwrap().columns[&EntryField::Key], "id");
-    }
+    Ok(candidates)
 }

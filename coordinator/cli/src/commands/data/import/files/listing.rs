@@ -1,0 +1,224 @@
+//! Finds the files that the arguments of an import name.
+
+use super::format::Format;
+use super::{detect_format, is_regular_file, open_input};
+use crate::output::error::CommandError;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+use walkdir::{DirEntry, WalkDir};
+
+/// The width to which numbers in file names are padded for sorting.
+const SORTED_DIGITS: usize = 20;
+
+/// The files of an import.
+#[derive(Default)]
+pub(super) struct Listing {
+    pub(super) files: Vec<SourceFile>,
+    /// For each argument, the prefix that the keys of its passages have.
+    pub(super) key_prefixes: Vec<String>,
+    /// The number of files in the directories that have another format.
+    pub(super) skipped_files: u64,
+}
+
+#[derive(Clone)]
+pub(super) struct SourceFile {
+    pub(super) path: PathBuf,
+    /// The path as messages and passages state it.
+    pub(super) name: Arc<str>,
+    /// `None` for a pipe whose format is not stated, because a pipe can be read only once.
+    pub(super) format: Option<Format>,
+}
+
+/// Lists the files in the arguments' order, each only once. Fails if their formats differ.
+pub(super) fn list(arguments: &[&Path], stated: Option<Format>) -> Result<Listing, CommandError> {
+    let mut listing = Listing::default();
+    for &path in arguments {
+        let name = display_name(path).map_err(read_error(path))?;
+        if path != Path::new("-") && path.is_dir() {
+            listing.add_directory(path, &name, stated)?;
+            listing.key_prefixes.push(format!("{name}/"));
+        } else if is_regular_file(path) {
+            listing.add_file(path, &name, stated)?;
+            listing.key_prefixes.push(format!("{name}#"));
+        } else if arguments.len() == 1 && stated != Some(Format::Text) {
+            listing.files.push(SourceFile { path: path.to_owned(), name: name.into(), format: stated });
+        } else {
+            let reason = "a pipe must be the only source, and cannot be a document; save it as a file";
+            let missing = path.metadata().err().filter(|_| path != Path::new("-"));
+            return Err(read_error(path)(missing.unwrap_or_else(|| io::Error::other(reason))));
+        }
+    }
+
+    let mut names = BTreeSet::new();
+    listing.files.retain(|file| names.insert(Arc::clone(&file.name)));
+
+    let family = |file: &SourceFile| file.format.map(Format::family);
+    if let Some([first, second]) = listing.files.windows(2).find(|pair| family(&pair[0]) != family(&pair[1])) {
+        let message = format!("{} and {} have different formats; import them separately", first.name, second.name);
+        return Err(CommandError::Usage(message));
+    }
+
+    Ok(listing)
+}
+
+impl Listing {
+    fn add_file(&mut self, path: &Path, name: &str, stated: Option<Format>) -> Result<(), CommandError> {
+        let detect = || detect_format(path, &mut open_input(path)?);
+        let format = stated.map_or_else(detect, Ok).map_err(read_error(path))?;
+
+        self.files.push(SourceFile { path: path.to_owned(), name: name.into(), format: Some(format) });
+        Ok(())
+    }
+
+    /// Adds the files of the stated format, or else of the most common one.
+    fn add_directory(&mut self, directory: &Path, name: &str, stated: Option<Format>) -> Result<(), CommandError> {
+        if directory.join("_delta_log").is_dir() {
+            let reason = "a Delta Lake table also has files with deleted rows; write its current rows to Parquet";
+            return Err(read_error(directory)(io::Error::other(reason)));
+        }
+
+        let found = walk(directory)?;
+        let mut by_format: BTreeMap<Format, Vec<&Path>> = BTreeMap::new();
+        for relative in &found {
+            if let Some(format) = Format::from_name(relative) {
+                by_format.entry(format.family()).or_default().push(relative);
+            }
+        }
+
+        // A data set often comes with a README.
+        let weight = |paths: &[&Path]| paths.iter().filter(|path| !is_readme(path)).count();
+        let most_common = by_format.iter().rev().max_by_key(|(_, paths)| weight(paths)).map(|(format, _)| *format);
+        let Some(selected) = stated.map_or(most_common, |format| Some(format.family())) else {
+            return Err(no_files(directory));
+        };
+
+        let paths = by_format.remove(&selected).ok_or_else(|| no_files(directory))?;
+        self.skipped_files += (found.len() - paths.len()) as u64;
+
+        // A document that is not text is rejected later, and does not stop the import.
+        let format = if selected == Format::Text { Some(selected) } else { stated };
+        for relative in paths {
+            self.add_file(&directory.join(relative), &format!("{name}/{}", relative.display()), format)?;
+        }
+
+        Ok(())
+    }
+}
+
+/// Returns the relative paths of the files in a directory tree, with `part-2` before `part-10`.
+fn walk(directory: &Path) -> Result<Vec<PathBuf>, CommandError> {
+    let is_visible = |entry: &DirEntry| {
+        let name = entry.file_name().to_string_lossy();
+        entry.depth() == 0 || !(name.starts_with('.') || name == "node_modules")
+    };
+
+    let mut paths = Vec::new();
+    for entry in WalkDir::new(directory).follow_links(true).into_iter().filter_entry(is_visible) {
+        let entry = match entry {
+            Ok(entry) => entry,
+            Err(error) if error.path().is_some_and(is_irrelevant_link) => continue,
+            Err(error) => return Err(CommandError::Failed(format!("cannot list {}: {error}", directory.display()))),
+        };
+
+        let relative = entry.path().strip_prefix(directory).unwrap_or(entry.path());
+        if entry.file_type().is_file() && !is_bookkeeping(relative) {
+            paths.push(relative.to_owned());
+        }
+    }
+
+    paths.sort_by_cached_key(|path| (pad_numbers(&path.to_string_lossy()), path.clone()));
+    Ok(paths)
+}
+
+/// Returns whether `path` is a broken link that would not have been imported.
+fn is_irrelevant_link(path: &Path) -> bool {
+    path.is_symlink() && !path.exists() && Format::from_name(path).is_none()
+}
+
+/// Recognizes `_SUCCESS`, `_temporary/…` and similar files of Spark and Hive. Documents may have
+/// such names, as in `_index.md`.
+fn is_bookkeeping(relative: &Path) -> bool {
+    let mut names = relative.iter().map(|name| name.to_string_lossy());
+    Format::from_name(relative) != Some(Format::Text) && names.any(|name| name.starts_with('_') && !name.contains('='))
+}
+
+fn is_readme(path: &Path) -> bool {
+    path.file_stem().is_some_and(|stem| stem.eq_ignore_ascii_case("readme") || stem.eq_ignore_ascii_case("license"))
+}
+
+fn pad_numbers(name: &str) -> Vec<u8> {
+    let mut padded = Vec::new();
+    for run in name.as_bytes().chunk_by(|left, right| left.is_ascii_digit() == right.is_ascii_digit()) {
+        if run[0].is_ascii_digit() {
+            padded.resize(padded.len() + SORTED_DIGITS.saturating_sub(run.len()), b'0');
+        }
+        padded.extend(run);
+    }
+
+    padded
+}
+
+/// Returns the path as it was typed, without `./` and a trailing slash. The current directory gets
+/// its own name, so that the passages of different directories cannot replace each other.
+fn display_name(path: &Path) -> io::Result<String> {
+    let normalized: PathBuf = path.components().filter(|component| *component != Component::CurDir).collect();
+    if !normalized.as_os_str().is_empty() {
+        return Ok(normalized.to_string_lossy().into_owned());
+    }
+
+    Ok(path.canonicalize()?.file_name().unwrap_or_default().to_string_lossy().into_owned())
+}
+
+fn no_files(directory: &Path) -> CommandError {
+    CommandError::Failed(format!(
+        "{} has no files to import; their names must end in .md, .txt, .parquet, .csv, .jsonl or another format's \
+         extension, and match --format if you pass it",
+        directory.display()
+    ))
+}
+
+fn read_error(path: &Path) -> impl Fn(io::Error) -> CommandError {
+    move |source| CommandError::File { operation: "read", path: path.to_owned(), source }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use std::fs;
+
+    fn list_names(names: &[&str], stated: Option<Format>) -> Vec<String> {
+        let directory = tempfile::tempdir().unwrap();
+        for name in names {
+            let path = directory.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "a").unwrap();
+        }
+
+        let files = list(&[directory.path()], stated).unwrap().files;
+        files.iter().map(|file| file.path.strip_prefix(&directory).unwrap().display().to_string()).collect()
+    }
+
+    #[test]
+    fn parts_are_in_numeric_order_without_bookkeeping_files() {
+        let names = ["p-10.csv", "p-2.csv", "_SUCCESS", "_temporary/p-3.csv", ".p-2.csv", "README.md"];
+        assert_eq!(list_names(&names, None), ["p-2.csv", "p-10.csv"]);
+    }
+
+    #[test]
+    fn most_common_format_is_selected_unless_one_is_stated() {
+        let names = ["_index.md", "a/b.txt", "c.csv", "node_modules/d.md"];
+        assert_eq!(list_names(&names, None), ["_index.md", "a/b.txt"]);
+        assert_eq!(list_names(&names, Some(Format::Csv)), ["c.csv"]);
+        assert_eq!(list_names(&["README.md", "c.csv"], None), ["c.csv"]);
+    }
+
+    #[test]
+    fn spellings_of_a_directory_have_the_same_name() {
+        for path in ["docs/en", "./docs/en/", "docs//en/."] {
+            assert_eq!(display_name(Path::new(path)).unwrap(), "docs/en");
+        }
+    }
+}
