@@ -11,6 +11,8 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::{Client, Config};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// A connection fails if the server's host has acknowledged nothing for this long.
+const TCP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether a URL scheme denotes PostgreSQL, with or without an SQLAlchemy driver name.
 pub(super) fn is_postgres_scheme(scheme: &str) -> bool {
@@ -71,6 +73,9 @@ pub(super) async fn connect(address: &str, description: &str) -> Result<Client, 
     }
     if config.get_connect_timeout().is_none() {
         config.connect_timeout(CONNECT_TIMEOUT);
+    }
+    if config.get_tcp_user_timeout().is_none() {
+        config.tcp_user_timeout(TCP_TIMEOUT).keepalives_idle(TCP_TIMEOUT / 2).keepalives_interval(TCP_TIMEOUT / 6);
     }
 
     let roots = match ssl_root_cert.or_else(|| env::var("PGSSLROOTCERT").ok()) {
