@@ -80,6 +80,7 @@ nav:
           - how-to/mcp.md
           - how-to/import.md
           - how-to/import-documents.md
+          - how-to/migrate-without-downtime.md
           - how-to/migrate-from-ruvector.md
           - how-to/embedders.md
           - how-to/search-by-text.md
@@ -131,6 +132,7 @@ nav:
       - explanation/inverted-lists.md
       - explanation/saved-indexes.md
       - explanation/consistency.md
+      - explanation/following.md
       - explanation/moves.md
       - explanation/resharding.md
       - explanation/failover.md

@@ -91,7 +91,12 @@ fn libraries_are_used_only_by_their_modules() {
     assert_confined(
         CLI,
         POSTGRES_DRIVER,
-        &["commands/postgres.rs", "commands/data/import/postgres.rs", "commands/sql/link/transaction.rs"],
+        &[
+            "commands/postgres.rs",
+            "commands/data/follow/source/",
+            "commands/data/import/postgres.rs",
+            "commands/sql/link/transaction.rs",
+        ],
     );
     assert_confined(AGENT, &["axum"], &["http/"]);
     assert_confined(AGENT, POSTGRES_DRIVER, &["postgres/"]);
@@ -105,7 +110,12 @@ fn sql_is_written_only_in_database_modules() {
     assert_confined(
         CLI,
         SQL_STATEMENTS,
-        &["commands/postgres.rs", "commands/data/import/postgres.rs", "commands/sql/link/transaction.rs"],
+        &[
+            "commands/postgres.rs",
+            "commands/data/follow/source/",
+            "commands/data/import/postgres.rs",
+            "commands/sql/link/transaction.rs",
+        ],
     );
     assert_confined(
         AGENT,

@@ -6,6 +6,7 @@ pub(crate) mod collection;
 pub(crate) mod entry;
 pub(crate) mod export;
 mod export_parquet;
+mod follow;
 pub(crate) mod import;
 pub(crate) mod index_status;
 mod like;

@@ -16,14 +16,18 @@ mod report;
 mod source;
 mod stale_passages;
 mod table;
+mod table_import;
 mod target;
 mod transfer;
 mod upload;
 
 pub(crate) use files::vector_file::VectorReader;
+pub(crate) use postgres::{SelectedColumn, plan_table};
 pub(crate) use reader::{CHUNK_BYTES, ImportInputError, ImportReader, open_decompressed};
+pub(crate) use table_import::{TableImport, TableMapping};
 pub(crate) use upload::{upload, upload_to};
 
+use super::follow::FollowOptions;
 use super::index_status;
 use crate::commands::CollectionSelector;
 use crate::output::error::CommandError;
@@ -72,6 +76,7 @@ Examples:
   atoll import docs.parquet --key-column url --namespace wiki --dry-run
   atoll import docs.csv --vectors docs.npy --rejects rejected.jsonl
   atoll import postgres://app@db/app --table langchain_pg_embedding
+  atoll import postgres://app@db/app --table docs --namespace-column tenant --follow
   zcat notes.jsonl.gz | atoll import - --collection notes";
 
 /// Arguments of `atoll import`.
@@ -125,7 +130,8 @@ pub(crate) struct ImportArgs {
     /// Write each rejected row to this file as JSON Lines, with its key and the reason.
     #[arg(long, value_name = "FILE")]
     rejects: Option<PathBuf>,
-    /// Ignore the checkpoint of an interrupted import, and start at the first row.
+    /// Ignore the checkpoint of an interrupted import, and start at the first row. With --follow,
+    /// compare all rows again.
     #[arg(long)]
     restart: bool,
     /// Wait until the vector index and the text index are ready. Until then, searches are correct
@@ -134,6 +140,8 @@ pub(crate) struct ImportArgs {
     wait_for_index: bool,
     #[command(flatten)]
     mapping: MappingOptions,
+    #[command(flatten)]
+    follow: FollowOptions,
 }
 
 impl ImportArgs {
@@ -148,6 +156,10 @@ impl ImportArgs {
 
 /// Imports the source and reports the result. Fails if any entry is rejected.
 pub(crate) async fn run(args: ImportArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
+    if args.follow.is_set() {
+        return Box::pin(table_import::run(args, client, output)).await;
+    }
+
     let collection = &args.collection.collection;
     let (source, settings) = Box::pin(prepare(&args, client, output)).await?;
 

@@ -242,7 +242,7 @@ async fn open_input(args: &ImportArgs) -> Result<(TabularInput, Option<FileSet>)
         (Some(_), Some(_)) if args.skip > 0 || args.vectors.is_some() || args.mapping.row_keys => {
             usage("a table's rows have no fixed order, so --skip, --vectors and --row-keys do not apply")
         }
-        (Some((_, address)), Some(table)) => Ok((Box::pin(postgres::open(address, table)).await?, None)),
+        (Some((_, address)), Some(table)) => Ok((Box::pin(postgres::open(address, table, args.limit)).await?, None)),
         (None, table) if table.is_some() || name.contains("password=") => {
             usage("a PostgreSQL source must be a URL: postgres://USER@HOST/DATABASE")
         }

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 pub(super) struct MemberPath {
     /// The path as the option states it.
     pub(super) name: String,
-    column: String,
+    pub(super) column: String,
     members: Vec<String>,
 }
 

@@ -201,6 +201,21 @@ impl Mapping {
         has_column || self.options.value_column.as_deref() == Some("")
     }
 
+    /// Returns the source's columns from which `field` is taken. The flag is false if the field has
+    /// only a member of the column.
+    pub(super) fn source_columns(&self, field: EntryField) -> Vec<(&str, bool)> {
+        let key_parts = self.key_parts.iter().filter(|_| field == EntryField::Key);
+        let names = self.columns.get(&field).into_iter().chain(key_parts);
+
+        let mut columns = Vec::new();
+        for name in names {
+            let path = self.paths.iter().find(|path| path.name == *name);
+            columns.push(path.map_or((name.as_str(), true), |path| (path.column.as_str(), false)));
+        }
+
+        columns
+    }
+
     /// Returns one line per field that names its source. `vector_file` replaces the vector column.
     pub(super) fn describe(&self, schema: &Schema, vector_file: Option<&str>) -> Vec<String> {
         let mut sources = BTreeMap::from([

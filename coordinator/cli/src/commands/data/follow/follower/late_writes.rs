@@ -1,0 +1,86 @@
+//! Remembers the rows that a request from before a failure could still overwrite.
+//!
+//! Such a request harms only an entry that was written after it was sent, and before it committed. It
+//! is therefore enough to compare those entries again once the request can no longer commit.
+
+use crate::commands::data::follow::row::RowName;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+/// Twice the deadline of a delete, and twice the time for which the coordinator retries an import.
+const LATE_WRITE_WINDOW: Duration = Duration::from_secs(60);
+
+/// The work to repeat when the window ends.
+pub(super) struct LateWrites {
+    window_end: Instant,
+    rows: BTreeSet<RowName>,
+    needs_sweep: bool,
+}
+
+impl LateWrites {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { window_end: now + LATE_WRITE_WINDOW, rows: BTreeSet::new(), needs_sweep: false }
+    }
+
+    /// Starts a new window, which also postpones the remembered work.
+    pub(super) fn reopen(&mut self, now: Instant) {
+        self.window_end = now + LATE_WRITE_WINDOW;
+    }
+
+    /// Records rows whose entries are about to be written or deleted.
+    pub(super) fn record_rows(&mut self, rows: &[RowName], now: Instant) {
+        if now < self.window_end {
+            self.rows.extend(rows.iter().cloned());
+        }
+    }
+
+    /// Records that a sweep is about to delete entries.
+    pub(super) fn record_sweep(&mut self, now: Instant) {
+        self.needs_sweep |= now < self.window_end;
+    }
+
+    /// Returns up to `limit` rows to compare now. They stay until [`Self::forget_rows`].
+    pub(super) fn due_rows(&self, limit: usize, now: Instant) -> Vec<RowName> {
+        let limit = if now < self.window_end { 0 } else { limit };
+        self.rows.iter().take(limit).cloned().collect()
+    }
+
+    pub(super) fn forget_rows(&mut self, rows: &[RowName]) {
+        for row in rows {
+            self.rows.remove(row);
+        }
+    }
+
+    pub(super) fn is_sweep_due(&self, now: Instant) -> bool {
+        self.needs_sweep && now >= self.window_end
+    }
+
+    pub(super) fn forget_sweep(&mut self) {
+        self.needs_sweep = false;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(key: &str) -> Vec<RowName> {
+        vec![RowName { key: vec![key.to_owned()], id: None }]
+    }
+
+    #[test]
+    fn rows_of_the_window_are_due_after_its_last_extension() {
+        let start = Instant::now();
+        let end = start + LATE_WRITE_WINDOW;
+        let mut late_writes = LateWrites::new(start);
+        late_writes.record_rows(&row("early"), start);
+        late_writes.record_rows(&row("late"), end);
+
+        assert_eq!(late_writes.due_rows(9, start), []);
+        assert_eq!(late_writes.due_rows(9, end), row("early"));
+
+        late_writes.reopen(end);
+        assert_eq!(late_writes.due_rows(9, end), []);
+        assert_eq!(late_writes.due_rows(9, end + LATE_WRITE_WINDOW), row("early"));
+    }
+}
