@@ -5,6 +5,7 @@ mod catalog;
 mod cli;
 mod ecosystem;
 mod failover;
+mod follow;
 mod index_files;
 mod moves;
 mod namespaces;
