@@ -221,8 +221,14 @@ impl CollectionSettings {
         None
     }
 
-    /// Returns the settings of `memory_entries`, the collection that a new cluster starts with: 384
-    /// dimensions and cosine distance.
+    /// Returns the settings of `memory_entries`, the collection that a new cluster starts with. Its
+    /// text index lets clients without an embedding model store and find texts.
+    pub fn initial_collection() -> Self {
+        Self { text_index: Some(TextIndexSettings::default()), ..Self::memory_entries() }
+    }
+
+    /// Returns the API's defaults with the vectors of `memory_entries`: 384 dimensions and cosine
+    /// distance.
     pub fn memory_entries() -> Self {
         Self {
             dimensions: Some(384),

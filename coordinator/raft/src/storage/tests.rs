@@ -222,7 +222,7 @@ async fn unchanged_collection_publishes_no_routing_table() {
     machine.apply([entry(1, init())]).await.unwrap();
     assert!(applied.routing.has_changed().unwrap());
     applied.routing.mark_unchanged();
-    let (name, settings) = ("memory_entries".parse().unwrap(), CollectionSettings::memory_entries());
+    let (name, settings) = ("memory_entries".parse().unwrap(), CollectionSettings::initial_collection());
     machine.apply([entry(2, CatalogCommand::PutCollection { name, settings })]).await.unwrap();
     assert!(!applied.routing.has_changed().unwrap());
     assert_eq!(*applied.index.borrow(), 2, "the applied index still advances");

@@ -24,7 +24,7 @@ async fn import_waits_for_the_quantized_index() {
     let atoll = CommandLine::new(cluster.client().base_url());
     poll::until("atoll status to show all indexes as ready", Duration::from_secs(30), async || {
         let output = atoll.run(&["status"]).await.expect(0).stdout;
-        if output.contains("3 of 3 ready, 3000 rows") { Ok(()) } else { Err(output) }
+        if output.contains("4 of 4 ready, 3000 rows") { Ok(()) } else { Err(output) }
     })
     .await;
     cluster.finish(&[]).await;

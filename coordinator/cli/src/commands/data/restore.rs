@@ -256,7 +256,7 @@ async fn is_unused_default_collection(
     name: &CollectionName,
     existing: &CollectionSettings,
 ) -> Result<bool, CommandError> {
-    if name.as_str() != "memory_entries" || *existing != CollectionSettings::memory_entries() {
+    if name.as_str() != "memory_entries" || *existing != CollectionSettings::initial_collection() {
         return Ok(false);
     }
 

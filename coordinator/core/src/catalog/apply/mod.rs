@@ -211,7 +211,7 @@ impl Catalog {
         self.coordinators.insert(id, coordinator);
 
         let name = CollectionName::parse("memory_entries").expect("the default collection name is valid");
-        self.put_collection(version, name, CollectionSettings::memory_entries())
+        self.put_collection(version, name, CollectionSettings::initial_collection())
     }
 
     fn register_worker(&mut self, version: u64, registration: WorkerRegistration) -> CommandOutcome {

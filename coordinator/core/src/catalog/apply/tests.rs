@@ -38,6 +38,7 @@ fn init_succeeds_once_and_creates_default_collection() {
     assert_eq!(catalog, before);
     let (_, memory) = catalog.collection(&collection("memory_entries")).unwrap();
     assert_eq!(memory.settings.dimensions, Some(384));
+    assert!(memory.settings.text_index.is_some());
 }
 
 #[test]
