@@ -124,6 +124,7 @@ def test_memory_round_trip(agent: Agent, namespace: str, mode: str) -> None:
 
     [hit] = agent.call("search_memories", text="kitten", k=1)["memories"]
     assert hit.pop("score") > 0
+    assert hit.pop("created_at") == hit.pop("updated_at")
     fields = {"value": "the cat sleeps", "metadata": {"n": 1}, "tags": ["pets"]}
     assert hit == {"namespace": namespace, "key": cat, **fields}
     pets = {"must": [{"field": "tags", "eq": "pets"}]}
@@ -144,7 +145,7 @@ def test_server_describes_its_tools_without_a_key_on_an_open_cluster(atoll_url: 
     async def describe(client: Client) -> None:
         assert "list_collections" in (client.instructions or "")
         tools = (await client.list_tools()).tools
-        assert len(tools) == 7
+        assert len(tools) == 8
         for tool in tools:
             writes = tool.name in ("store_memory", "delete_memories")
             assert tool.description and tool.output_schema and tool.annotations
@@ -157,6 +158,20 @@ def test_server_describes_its_tools_without_a_key_on_an_open_cluster(atoll_url: 
     agent = Agent(f"{atoll_url}/mcp", None)
     agent.run(describe)
     assert agent.call("list_collections")["allowed_namespaces"] == ["*"]
+
+
+def test_shortened_results_match_their_output_schemas(agent: Agent) -> None:
+    value = "filler " * 5_000 + "tea at four"
+    agent.call("store_memory", key="long", value=value)
+
+    found = agent.call("search_memories", text="tea", recency=True)
+    [hit] = found["memories"]
+    assert hit["shortened"] == ["value"] and "tea at four" in hit["excerpt"]
+    assert "read_memory" in found["note"]
+
+    first = agent.call("read_memory", key="long")
+    second = agent.call("read_memory", key="long", offset=first["next_offset"])
+    assert (first["text"] + second["text"], second["next_offset"]) == (value, None)
 
 
 def test_search_mode_follows_the_collection(agent: Agent) -> None:
@@ -264,7 +279,7 @@ def test_bad_arguments_are_tool_errors_that_name_the_fix(agent: Agent) -> None:
     assert "did you mean `metadata`" in agent.fail("store_memory", value="tea", metdata={})
     assert "`vector`" in agent.fail("store_memory", value="tea", vector=[1, 0])
     assert "`k`" in agent.fail("search_memories", text="tea", k=0)
-    assert "`keys`" in agent.fail("delete_memories", keys="all")
+    assert "`keys`" in agent.fail("delete_memories", keys={"all": True})
     assert "`keys`" in agent.fail("get_memories", keys=["key"] * 1001)
     error = agent.fail("list_memories", collection="missing")
     assert error.startswith("collection-not-found: ") and "list_collections" in error

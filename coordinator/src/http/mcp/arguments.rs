@@ -1,7 +1,9 @@
 //! The tools' arguments. The doc comments become the descriptions in the input schemas.
 //!
 //! Arguments have the names of the API's fields, so that the API's error messages apply to them.
+//! `normalize` first converts other names and types to these.
 
+use super::results::MemoryField;
 use atoll_proto::CollectionName;
 use rmcp::model::JsonObject;
 use schemars::JsonSchema;
@@ -21,9 +23,10 @@ impl Default for CollectionArgument {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-// Some clients reject an object schema without `properties`.
-#[schemars(extend("properties" = {}))]
-pub(super) struct NoArguments {}
+pub(super) struct ListCollectionsArguments {
+    /// The `next_cursor` of the previous page.
+    pub(super) cursor: Option<String>,
+}
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -44,7 +47,7 @@ pub(super) struct StoreArguments {
     pub(super) value: String,
     #[serde(default)]
     pub(super) collection: CollectionArgument,
-    /// The memory's owner or topic. Optional if only one namespace is allowed.
+    /// The memory's owner or topic. Defaults to the only allowed namespace, or to `default` if all are allowed.
     pub(super) namespace: Option<String>,
     /// The memory's ID in its namespace. A memory with this key is replaced. Defaults to a new key.
     pub(super) key: Option<String>,
@@ -74,6 +77,10 @@ pub(super) struct SearchArguments {
     /// The maximum number of memories to return. Defaults to 10.
     #[schemars(range(min = 1, max = 1000))]
     pub(super) k: Option<u32>,
+    /// The number of best matches to skip. Defaults to 0.
+    pub(super) offset: Option<u32>,
+    /// Pass `{}` to rank recent memories higher, for a question about the present state of things.
+    pub(super) recency: Option<RecencyArgument>,
     /// Conditions on `tags`, `key`, `value`, `metadata.<path>`, `created_at` or `updated_at`, in the
     /// lists `must`, `should` and `must_not`. The operators are `eq`, `ne`, `in`, `not_in`, `range`,
     /// `exists`, `any`, `all`, `prefix` and `contains`. Example:
@@ -86,11 +93,28 @@ pub(super) struct SearchArguments {
     pub(super) vector: Option<Vec<f64>>,
 }
 
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline)]
+pub(super) struct RecencyArgument {
+    /// The memory's time: `updated_at` (default), `created_at` or `metadata.<path>`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    field: Option<String>,
+    /// The age at which a memory has half of the full penalty. Defaults to 604800, which is a week.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    half_life_seconds: Option<f64>,
+    /// The fraction of its score that a very old memory loses, from 0 to 1. Defaults to 0.3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    weight: Option<f64>,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
 pub(super) enum SearchMode {
+    #[serde(alias = "semantic")]
     Vector,
+    #[serde(alias = "keywords", alias = "bm25")]
     Keyword,
     Hybrid,
 }
@@ -125,4 +149,19 @@ pub(super) struct KeysArguments {
     pub(super) collection: CollectionArgument,
     /// The namespace of the memories. Optional if only one namespace is allowed.
     pub(super) namespace: Option<String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ReadArguments {
+    /// The key of the memory.
+    pub(super) key: String,
+    #[serde(default)]
+    pub(super) collection: CollectionArgument,
+    /// The namespace of the memory. Optional if only one namespace is allowed.
+    pub(super) namespace: Option<String>,
+    /// The field to read. Defaults to `value`. Metadata and tags are returned as JSON text.
+    pub(super) field: Option<MemoryField>,
+    /// The number of characters to skip: the `next_offset` of the previous part. Defaults to 0.
+    pub(super) offset: Option<u32>,
 }

@@ -6,6 +6,7 @@
 use atoll_proto::types::json::PlainJson;
 use rmcp::model::JsonObject;
 use schemars::JsonSchema;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 
 #[derive(Serialize, JsonSchema)]
@@ -13,6 +14,11 @@ pub(super) struct Collections {
     pub(super) collections: Vec<CollectionSummary>,
     /// The namespaces that you may use in every collection. A final `*` matches any text.
     pub(super) allowed_namespaces: Vec<String>,
+    /// The `cursor` of the next page, or null on the last page.
+    pub(super) next_cursor: Option<String>,
+    /// Says what was left out of this result, and how to get it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) note: Option<String>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -29,9 +35,9 @@ pub(super) struct CollectionSummary {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub(super) struct NamespacePage {
-    namespaces: Vec<String>,
+    pub(super) namespaces: Vec<String>,
     /// The `cursor` of the next page, or null on the last page.
-    next_cursor: Option<String>,
+    pub(super) next_cursor: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -46,23 +52,43 @@ pub(super) struct StoreResult {
 pub(super) struct SearchResult {
     /// The best match comes first.
     #[serde(alias = "hits")]
-    memories: Vec<Memory>,
+    pub(super) memories: Vec<Memory>,
     /// False if the search ran out of time, so that better matches may be missing.
     complete: bool,
+    /// Says what was left out of this result, and how to get it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) note: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub(super) struct MemoryPage {
     #[serde(alias = "entries")]
-    memories: Vec<Memory>,
+    pub(super) memories: Vec<Memory>,
     /// The `cursor` of the next page, or null on the last page.
-    next_cursor: Option<String>,
+    pub(super) next_cursor: Option<String>,
+    /// Says what was left out of this result, and how to get it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) note: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub(super) struct MemoryList {
     #[serde(alias = "entries")]
-    memories: Vec<Memory>,
+    pub(super) memories: Vec<Memory>,
+    /// Says what was left out of this result, and how to get it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) note: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct MemoryPart {
+    pub(super) text: String,
+    /// The length of the complete field.
+    pub(super) total_chars: usize,
+    /// The `offset` of the next part, or null after the last part.
+    pub(super) next_offset: Option<usize>,
+    /// The time of the memory's last change. If it differs between parts, read them again.
+    pub(super) updated_at: String,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -73,23 +99,51 @@ pub(super) struct DeleteResult {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
-struct Memory {
+pub(super) struct Memory {
     namespace: String,
     key: String,
     /// The memory's text.
-    value: Option<String>,
+    pub(super) value: Option<String>,
     #[serde(default, deserialize_with = "plain_metadata")]
-    metadata: Option<JsonObject>,
-    tags: Option<Vec<String>>,
+    pub(super) metadata: Option<JsonObject>,
+    pub(super) tags: Option<Vec<String>>,
+    /// The fields of which only a part is shown. read_memory returns them completely.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) shortened: Vec<MemoryField>,
+    /// The passage that matches the search, if the value is shortened.
+    #[serde(default, alias = "highlight", deserialize_with = "matching_text", skip_serializing_if = "Option::is_none")]
+    pub(super) excerpt: Option<String>,
     /// The relevance in a search. Higher is better. Scores of different searches are not comparable.
     #[serde(skip_serializing_if = "Option::is_none")]
     score: Option<f64>,
-    /// The time of the last change. Searches omit it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    updated_at: Option<String>,
+    /// The time at which the memory was first stored.
+    created_at: String,
+    /// The time of the last change.
+    pub(super) updated_at: String,
     /// The time at which the memory expires, if any. Searches omit it.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+pub(super) enum MemoryField {
+    Value,
+    Metadata,
+    Tags,
+}
+
+/// Deserializes a hit's highlight as its text, or as `None` if no word matches.
+fn matching_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    #[derive(Deserialize)]
+    struct Highlight {
+        text: String,
+        matches: Vec<IgnoredAny>,
+    }
+
+    let highlight = Option::<Highlight>::deserialize(deserializer)?;
+    Ok(highlight.filter(|highlight| !highlight.matches.is_empty()).map(|highlight| highlight.text))
 }
 
 /// Deserializes stored metadata without giving any key a special meaning.

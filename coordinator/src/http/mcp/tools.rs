@@ -2,11 +2,15 @@
 
 use super::api_client::{ApiClient, ToolResult};
 use super::arguments::{
-    KeysArguments, ListArguments, ListNamespacesArguments, NoArguments, SearchArguments, SearchMode, StoreArguments,
+    KeysArguments, ListArguments, ListCollectionsArguments, ListNamespacesArguments, ReadArguments, SearchArguments,
+    SearchMode, StoreArguments,
 };
+use super::normalize::normalize;
 use super::results::{
-    CollectionSummary, Collections, DeleteResult, MemoryList, MemoryPage, NamespacePage, SearchResult, StoreResult,
+    CollectionSummary, Collections, DeleteResult, Memory, MemoryField, MemoryList, MemoryPage, MemoryPart,
+    NamespacePage, SearchResult, StoreResult,
 };
+use super::shorten::{CONTENT_CHARS, count_fitting, fit_memories, json_chars, leading_text};
 use crate::routing::json_input;
 use atoll_core::routing::grants::{AccessScope, NamespaceGrant};
 use atoll_proto::api::collection::{CollectionInfo, CollectionList};
@@ -25,6 +29,10 @@ pub(super) const ERROR_TAIL_CHARS: usize = 400;
 
 /// Smaller than the API's default, because the page goes into a language model's context.
 const DEFAULT_PAGE_ENTRIES: u32 = 20;
+const PAGE_NAMESPACES: usize = 100;
+
+/// The namespace of a memory that is stored without one, if the API key allows all namespaces.
+const DEFAULT_NAMESPACE: &str = "default";
 
 /// Returns the tools that [`call`] executes.
 pub(super) fn definitions() -> Vec<Tool> {
@@ -32,7 +40,7 @@ pub(super) fn definitions() -> Vec<Tool> {
     let write = |title: &str| ToolAnnotations::with_title(title).read_only(false).destructive(true);
 
     vec![
-        define::<NoArguments, Collections>(
+        define::<ListCollectionsArguments, Collections>(
             "list_collections",
             read("List collections"),
             "List the collections, how each can be searched, and the namespaces that you may use. Call this first.",
@@ -65,6 +73,11 @@ pub(super) fn definitions() -> Vec<Tool> {
             read("Get memories"),
             "Read memories by their keys. Keys that do not exist are left out of the result.",
         ),
+        define::<ReadArguments, MemoryPart>(
+            "read_memory",
+            read("Read a long memory"),
+            "Read the complete value, metadata or tags of a memory that another tool has shortened, one part at a time.",
+        ),
         define::<KeysArguments, DeleteResult>(
             "delete_memories",
             write("Delete memories").idempotent(true),
@@ -87,15 +100,14 @@ fn define<Arguments: JsonSchema + 'static, Output: JsonSchema + 'static>(
 /// Executes a tool and returns its structured result, or `None` if there is no such tool.
 pub(super) async fn call(api: &ApiClient<'_>, name: &str, arguments: JsonObject) -> Option<ToolResult<Value>> {
     Some(match name {
-        "list_collections" => run(arguments, |_: NoArguments| list_collections(api)).await,
+        "list_collections" => run(arguments, |arguments| list_collections(api, arguments)).await,
         "list_namespaces" => run(arguments, |arguments| list_namespaces(api, arguments)).await,
         "store_memory" => run(arguments, |arguments| store(api, arguments)).await,
         "search_memories" => run(arguments, |arguments| search(api, arguments)).await,
         "list_memories" => run(arguments, |arguments| list(api, arguments)).await,
-        "get_memories" => run(arguments, |arguments| post_keys::<MemoryList>(api, "entries/get", arguments)).await,
-        "delete_memories" => {
-            run(arguments, |arguments| post_keys::<DeleteResult>(api, "entries/delete", arguments)).await
-        }
+        "get_memories" => run(arguments, |arguments| get(api, arguments)).await,
+        "read_memory" => run(arguments, |arguments| read_part(api, arguments)).await,
+        "delete_memories" => run(arguments, |arguments| delete(api, arguments)).await,
         _ => return None,
     })
 }
@@ -103,11 +115,12 @@ pub(super) async fn call(api: &ApiClient<'_>, name: &str, arguments: JsonObject)
 /// Parses the arguments, runs `tool` and serializes its result.
 async fn run<A, R, F>(arguments: JsonObject, tool: impl FnOnce(A) -> F) -> ToolResult<Value>
 where
-    A: DeserializeOwned,
+    A: DeserializeOwned + JsonSchema,
     R: Serialize,
     F: Future<Output = ToolResult<R>>,
 {
-    let text = without_nulls(Value::Object(arguments)).to_string();
+    let arguments = normalize(arguments, schemars::schema_for!(A).as_value(), "")?;
+    let text = Value::Object(arguments).to_string();
     let invalid = |error| json_input::describe_error::<A>(text.as_bytes(), &error, ERROR_TAIL_CHARS);
 
     let running = tool(serde_json::from_str(&text).map_err(invalid)?);
@@ -115,7 +128,7 @@ where
     Ok(json!(result))
 }
 
-async fn list_collections(api: &ApiClient<'_>) -> ToolResult<Collections> {
+async fn list_collections(api: &ApiClient<'_>, arguments: ListCollectionsArguments) -> ToolResult<Collections> {
     let list: CollectionList = api.get("/v1/collections").await?;
 
     let summarize = |info: CollectionInfo| CollectionSummary {
@@ -124,8 +137,19 @@ async fn list_collections(api: &ApiClient<'_>) -> ToolResult<Collections> {
         keyword_search: info.settings.text_index.is_some(),
         dimensions: info.settings.dimensions,
     };
-    let collections = list.collections.into_iter().map(summarize).collect();
-    Ok(Collections { collections, allowed_namespaces: allowed_namespaces(&api.grant) })
+    let mut collections: Vec<CollectionSummary> = list.collections.into_iter().map(summarize).collect();
+    // The API sorts the collections by name.
+    let previous_name = arguments.cursor.unwrap_or_default();
+    collections.retain(|collection| collection.name > previous_name);
+
+    let left_out = collections.split_off(count_fitting(&collections, CONTENT_CHARS / 2));
+    let next_cursor = collections.last().filter(|_| !left_out.is_empty()).map(|last| last.name.clone());
+
+    let mut allowed_namespaces = allowed_namespaces(&api.grant);
+    let hidden = allowed_namespaces.split_off(count_fitting(&allowed_namespaces, CONTENT_CHARS / 2)).len();
+    let note = (hidden > 0).then(|| format!("{hidden} more namespaces are allowed. Call list_namespaces to see them."));
+
+    Ok(Collections { collections, allowed_namespaces, next_cursor, note })
 }
 
 async fn list_namespaces(api: &ApiClient<'_>, arguments: ListNamespacesArguments) -> ToolResult<NamespacePage> {
@@ -134,7 +158,15 @@ async fn list_namespaces(api: &ApiClient<'_>, arguments: ListNamespacesArguments
     let cursor = cursor.map(|cursor| format!("&cursor={}", encode(&cursor))).unwrap_or_default();
     let uri = format!("/v1/collections/{}/namespaces?prefix={}{cursor}", collection.0, encode(&prefix));
 
-    api.get(&uri).await
+    // Only the API can make the cursor of a shorter page. The limit falls with each attempt.
+    let mut limit = PAGE_NAMESPACES;
+    loop {
+        let page: NamespacePage = api.get(&format!("{uri}&limit={limit}")).await?;
+        limit = count_fitting(&page.namespaces, CONTENT_CHARS.saturating_sub(json_chars(&page.next_cursor)));
+        if limit == page.namespaces.len() {
+            return Ok(page);
+        }
+    }
 }
 
 async fn store(api: &ApiClient<'_>, arguments: StoreArguments) -> ToolResult<StoreResult> {
@@ -189,7 +221,7 @@ fn explain_missing_vector(api: &ApiClient<'_>, collection: &CollectionName, prob
 }
 
 async fn search(api: &ApiClient<'_>, arguments: SearchArguments) -> ToolResult<SearchResult> {
-    let SearchArguments { text, collection, namespace, prefix, k, filter, mode, vector } = arguments;
+    let SearchArguments { text, collection, namespace, prefix, k, offset, recency, filter, mode, vector } = arguments;
 
     let settings = api.settings(&collection.0);
     let has_keywords = text.is_some() && settings.as_ref().is_some_and(|settings| settings.text_index.is_some());
@@ -212,12 +244,20 @@ async fn search(api: &ApiClient<'_>, arguments: SearchArguments) -> ToolResult<S
     body["text"] = json!(text);
     body["vector"] = json!(vector);
     body["k"] = json!(k);
+    body["offset"] = json!(offset);
+    body["recency"] = json!(recency);
+    body["include"] = json!(text.is_some().then_some(["value", "metadata", "tags", "highlight"]));
     body["filter"] = json!(filter);
     // MCP clients carry no session token, so a cached response could miss a memory that they
     // stored through another coordinator.
     body["cache"] = json!("bypass");
 
-    api.post(&collection.0, "search", without_nulls(body)).await
+    let mut result: SearchResult = api.post(&collection.0, "search", without_nulls(body)).await?;
+    let removed = fit_memories(&mut result.memories, CONTENT_CHARS);
+    let next_offset = offset.unwrap_or(0) as usize + result.memories.len();
+    result.note = describe_omissions(&result.memories, removed, &format!("Search again with offset {next_offset}."));
+
+    Ok(result)
 }
 
 async fn list(api: &ApiClient<'_>, arguments: ListArguments) -> ToolResult<MemoryPage> {
@@ -229,34 +269,118 @@ async fn list(api: &ApiClient<'_>, arguments: ListArguments) -> ToolResult<Memor
     body["limit"] = json!(limit.unwrap_or(DEFAULT_PAGE_ENTRIES));
     body["cursor"] = json!(cursor);
 
-    api.post(&collection.0, "entries/list", body).await
+    // Only the API can make the cursor of a shorter page. The limit falls with each attempt.
+    let mut total_removed = 0;
+    loop {
+        let mut page: MemoryPage = api.post(&collection.0, "entries/list", body.clone()).await?;
+        // A cursor contains the last memory's value of the sort field.
+        let cursor_chars = json_chars(&page.next_cursor);
+        if cursor_chars > CONTENT_CHARS / 2 {
+            return Err(Problem::invalid("/order", "this field has texts that are too long; order by another").into());
+        }
+
+        let removed = fit_memories(&mut page.memories, CONTENT_CHARS - cursor_chars);
+        if removed == 0 {
+            page.note = describe_omissions(&page.memories, total_removed, "Continue with next_cursor.");
+            return Ok(page);
+        }
+
+        total_removed += removed;
+        body["limit"] = json!(page.memories.len());
+    }
+}
+
+async fn get(api: &ApiClient<'_>, arguments: KeysArguments) -> ToolResult<MemoryList> {
+    let namespace = namespace_or_default(&api.grant, arguments.namespace)?;
+    let mut list: MemoryList =
+        post_keys(api, &arguments.collection.0, "entries/get", &namespace, &arguments.keys).await?;
+
+    let removed = fit_memories(&mut list.memories, CONTENT_CHARS);
+    list.note = describe_omissions(&list.memories, removed, "Call again with the keys after the last one shown.");
+    Ok(list)
+}
+
+async fn read_part(api: &ApiClient<'_>, arguments: ReadArguments) -> ToolResult<MemoryPart> {
+    let ReadArguments { key, collection, namespace, field, offset } = arguments;
+    let namespace = namespace_or_default(&api.grant, namespace)?;
+    let mut list: MemoryList = post_keys(api, &collection.0, "entries/get", &namespace, &[key]).await?;
+    let Some(memory) = list.memories.pop() else {
+        let detail = format!("namespace {namespace} has no memory with this key; check `namespace` and `key`");
+        return Err(Problem::new(ProblemCode::EntryNotFound, detail).into());
+    };
+
+    let text = match field.unwrap_or(MemoryField::Value) {
+        MemoryField::Value => memory.value.unwrap_or_default(),
+        MemoryField::Metadata => json!(memory.metadata).to_string(),
+        MemoryField::Tags => json!(memory.tags).to_string(),
+    };
+
+    let offset = offset.unwrap_or(0) as usize;
+    let rest = text.char_indices().nth(offset).map_or("", |(start, _)| &text[start..]);
+    let part = leading_text(rest, CONTENT_CHARS);
+    let next_offset = (part.len() < rest.len()).then(|| offset + part.chars().count());
+
+    Ok(MemoryPart {
+        text: part.to_owned(),
+        total_chars: text.chars().count(),
+        next_offset,
+        updated_at: memory.updated_at,
+    })
+}
+
+async fn delete(api: &ApiClient<'_>, arguments: KeysArguments) -> ToolResult<DeleteResult> {
+    // The keys may come from a search of all namespaces, and name other memories in the default one.
+    if arguments.namespace.is_none() && api.grant.covers(AccessScope::All) {
+        let detail = "a delete requires `namespace`; pass the one that the memories were returned with";
+        return Err(Problem::invalid("/namespace", detail).into());
+    }
+
+    let namespace = namespace_or_default(&api.grant, arguments.namespace)?;
+    post_keys(api, &arguments.collection.0, "entries/delete", &namespace, &arguments.keys).await
+}
+
+/// Returns the note for a result with `memories`, from which `removed` further ones were left out.
+fn describe_omissions(memories: &[Memory], removed: usize, next_step: &str) -> Option<String> {
+    let mut sentences = Vec::new();
+    if memories.iter().any(|memory| !memory.shortened.is_empty()) {
+        let sentence = "The fields in `shortened` are incomplete. Call read_memory for the rest, especially before \
+                        you store such a memory again.";
+        sentences.push(sentence.to_owned());
+    }
+    if removed > 0 {
+        sentences.push(format!("The result had no room for {removed} more. {next_step}"));
+    }
+
+    (!sentences.is_empty()).then(|| sentences.join(" "))
 }
 
 /// Posts the IDs of some entries to `route`.
 async fn post_keys<T: DeserializeOwned>(
     api: &ApiClient<'_>,
+    collection: &CollectionName,
     route: &'static str,
-    arguments: KeysArguments,
+    namespace: &Namespace,
+    keys: &[String],
 ) -> ToolResult<T> {
-    let KeysArguments { keys, collection, namespace } = arguments;
-    // The namespace is repeated for each key, so both are bounded before the body is built.
-    let namespace = namespace_or_default(&api.grant, namespace)?;
+    // The namespace is repeated for each key, so the keys are bounded before the body is built.
     if keys.len() > MAX_BATCH_ENTRIES {
         return Err(Problem::invalid("/keys", format!("a call may have at most {MAX_BATCH_ENTRIES} keys")).into());
     }
 
     let ids: Vec<Value> = keys.iter().map(|key| json!({ "namespace": namespace, "key": key })).collect();
     let body = json!({ "ids": ids });
-    api.post(&collection.0, route, body).await
+    api.post(collection, route, body).await
 }
 
-/// Returns the given namespace, or else the only one that the API key allows.
+/// Returns the given namespace, or else the only one that the API key allows, or else the default
+/// one if the key allows all.
 fn namespace_or_default(grant: &NamespaceGrant, namespace: Option<String>) -> ToolResult<Namespace> {
     match (namespace, grant.scopes_with_prefix("").as_slice()) {
         (Some(name), _) => {
             Ok(Namespace::parse(&name).map_err(|error| Problem::invalid("/namespace", error.to_string()))?)
         }
         (None, [AccessScope::Namespace(only)]) => Ok(Namespace::clone(only)),
+        (None, [AccessScope::All]) => Ok(Namespace::parse(DEFAULT_NAMESPACE).expect("the name is valid")),
         (None, _) => Err(namespace_required(grant)),
     }
 }
@@ -301,8 +425,7 @@ fn allowed_namespaces(grant: &NamespaceGrant) -> Vec<String> {
     grant.scopes_with_prefix("").into_iter().map(pattern).collect()
 }
 
-/// Removes an object's null members. Language models often send null for an optional argument,
-/// and the API distinguishes null from an omitted field.
+/// Removes an object's null members. The API distinguishes null from an omitted field.
 fn without_nulls(mut value: Value) -> Value {
     if let Some(object) = value.as_object_mut() {
         object.retain(|_, member| !member.is_null());

@@ -7,6 +7,7 @@ mod count_groups;
 mod input_validation;
 mod list_across_namespaces;
 mod list_and_export;
+mod mcp;
 pub(crate) mod metrics;
 mod nesting;
 mod openapi;

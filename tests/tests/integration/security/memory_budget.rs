@@ -163,7 +163,7 @@ async fn oversized_tool_calls_are_rejected(tenant: &Tenant) {
     }
 
     let arguments = json!({"collection": "c", "namespace": "a:few"});
-    assert!(mcp::call(&tenant.client, "list_memories", &arguments).await.unwrap().len() > 16 * MIB);
+    assert!(mcp::call(&tenant.client, "list_memories", &arguments).await.unwrap().contains("shortened"));
 }
 
 async fn concurrent_reads_succeed_or_are_retryable(tenant: &Tenant) {
