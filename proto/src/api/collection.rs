@@ -221,6 +221,11 @@ impl CollectionSettings {
         None
     }
 
+    /// Returns the value of the setting `field` as JSON text, for a message.
+    pub fn describe_value(&self, field: &str) -> String {
+        serde_json::json!(self)[field].to_string()
+    }
+
     /// Returns the settings of `memory_entries`, the collection that a new cluster starts with. Its
     /// text index lets clients without an embedding model store and find texts.
     pub fn initial_collection() -> Self {

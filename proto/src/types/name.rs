@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
 
+const IDENTIFIER_RULE: &str = "use only lowercase letters, digits and underscores, and start with a letter";
+const MEMBER_NAME_RULE: &str = "use only lowercase letters, digits, - and _, and start with a letter or a digit";
+
 /// An error from parsing a name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
@@ -24,17 +27,18 @@ pub enum NameError {
         max: usize,
     },
     /// The name contains a character that is not allowed.
-    #[error("{kind} must match {pattern}")]
+    #[error("{kind} {name:?} is invalid: {rule}")]
     Pattern {
         /// The kind of name, such as "namespace".
         kind: &'static str,
-        /// The regular expression that describes valid names.
-        pattern: &'static str,
+        name: String,
+        /// An instruction for making the name valid.
+        rule: &'static str,
     },
 }
 
 macro_rules! name {
-    ($(#[$doc:meta])* $name:ident, $kind:literal, $max:expr, $pattern:literal, $valid:expr) => {
+    ($(#[$doc:meta])* $name:ident, $kind:literal, $max:expr, $pattern:literal, $rule:expr, $valid:expr) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(try_from = "String", into = "String")]
@@ -56,7 +60,7 @@ macro_rules! name {
 
                 let valid: fn(&str) -> bool = $valid;
                 if !valid(text) {
-                    return Err(NameError::Pattern { kind: $kind, pattern: $pattern });
+                    return Err(NameError::Pattern { kind: $kind, name: text.to_owned(), rule: $rule });
                 }
 
                 Ok(Self(Arc::from(text)))
@@ -121,6 +125,7 @@ name!(
     "namespace",
     limits::MAX_NAMESPACE_BYTES,
     "^[^\\x00-\\x1f\\x7f-\\x9f]+$",
+    "remove its control characters",
     |text| !text.contains(char::is_control)
 );
 name!(
@@ -129,6 +134,7 @@ name!(
     "key",
     limits::MAX_ENTRY_KEY_BYTES,
     "^[^\\x00]+$",
+    "remove its NUL characters",
     |text| !text.contains('\0')
 );
 name!(
@@ -137,6 +143,7 @@ name!(
     "collection",
     limits::MAX_COLLECTION_NAME_BYTES,
     "^[a-z][a-z0-9_]{0,47}$",
+    IDENTIFIER_RULE,
     is_valid_identifier
 );
 name!(
@@ -145,6 +152,7 @@ name!(
     "login",
     limits::MAX_COLLECTION_NAME_BYTES,
     "^[a-z][a-z0-9_]{0,47}$",
+    IDENTIFIER_RULE,
     is_valid_identifier
 );
 name!(
@@ -153,6 +161,7 @@ name!(
     "group",
     limits::MAX_MEMBER_NAME_BYTES,
     "^[a-z0-9][a-z0-9_-]{0,62}$",
+    MEMBER_NAME_RULE,
     is_valid_member_name
 );
 name!(
@@ -161,6 +170,7 @@ name!(
     "worker",
     limits::MAX_MEMBER_NAME_BYTES,
     "^[a-z0-9][a-z0-9_-]{0,62}$",
+    MEMBER_NAME_RULE,
     is_valid_member_name
 );
 
@@ -204,6 +214,13 @@ mod tests {
         assert!(EntryKey::parse(&format!("{}a", "é".repeat(256))).is_err());
         assert!(CollectionName::parse(&"c".repeat(48)).is_ok());
         assert!(CollectionName::parse(&"c".repeat(49)).is_err());
+    }
+
+    #[test]
+    fn invalid_name_is_quoted_with_the_rule_in_words() {
+        let message = CollectionName::parse("my-docs").unwrap_err().to_string();
+        assert_eq!(message, format!("collection \"my-docs\" is invalid: {IDENTIFIER_RULE}"));
+        assert!(!Namespace::parse("a\u{1b}[2J").unwrap_err().to_string().contains(char::is_control));
     }
 
     #[test]

@@ -215,10 +215,7 @@ fn problem_next_step(problem: &ApiError) -> Option<&'static str> {
         Some(ProblemCode::KeyNotFound) => Some("list the API keys: atoll key list"),
         Some(ProblemCode::GroupNotFound) => Some("list the groups: atoll group list"),
         Some(ProblemCode::CollectionNotFound) => Some("list the collections: atoll collection list"),
-        Some(ProblemCode::CollectionSettingsConflict) => Some("check its current settings: atoll collection show NAME"),
-        Some(ProblemCode::AlreadyExists | ProblemCode::VersionMismatch) => {
-            Some("check the stored entry: atoll get NAMESPACE KEY")
-        }
+        Some(ProblemCode::AliasNotFound) => Some("list the aliases: atoll alias list"),
         Some(ProblemCode::DeadlineExceeded) => Some("increase the timeout: --timeout-ms 10000"),
         Some(ProblemCode::Internal) => Some("look for the request id in the coordinator's log"),
         Some(ProblemCode::NoLeader) => Some(
@@ -231,9 +228,7 @@ fn problem_next_step(problem: &ApiError) -> Option<&'static str> {
             Some("increase the timeout: --timeout-ms 10000; if that does not help, check the cluster: atoll doctor")
         }
         Some(ProblemCode::ShardUnavailable | ProblemCode::NotEnoughReplicas) => Some("check the cluster: atoll doctor"),
-        Some(ProblemCode::WriteOutcomeUnknown) => {
-            Some("check whether the write was applied before you retry it; for an entry: atoll get NAMESPACE KEY")
-        }
+        Some(ProblemCode::WriteOutcomeUnknown) => Some("check whether the change was applied before you retry it"),
         _ if problem.retryable => Some("try again in a moment"),
         _ => None,
     }

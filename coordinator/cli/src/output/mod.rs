@@ -144,6 +144,12 @@ pub(crate) fn to_single_line(text: &str, width: Option<usize>) -> String {
     truncated
 }
 
+/// Quotes `text` for a command that the user may copy into a shell, unless that is unnecessary.
+pub(crate) fn shell_word(text: &str) -> String {
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "_-.:/@".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
 /// Formats a size in binary units, such as `1.5 KiB`.
 pub(crate) fn format_bytes(size: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];

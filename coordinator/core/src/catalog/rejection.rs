@@ -77,11 +77,17 @@ pub enum CommandRejection {
          external server: a database with a different name and a new identity file)"
     )]
     WorkerRemoved { name: String, group: String },
-    #[error("collection {name} already exists with a different {field}, which cannot be changed")]
+    #[error(
+        "collection {name} already has {field} {current}, which cannot be changed to {requested}; keep \
+         {current}, or create a collection with another name"
+    )]
     SettingsConflict {
         name: CollectionName,
         /// The first immutable setting that differs.
         field: String,
+        /// The setting's values, as JSON text.
+        current: String,
+        requested: String,
     },
     #[error("collection {name} is being dropped; retry when the drop has finished")]
     BeingDropped { name: CollectionName },

@@ -24,7 +24,11 @@ impl<T: DeserializeOwned + Send> FromRequestParts<AppState> for PathParams<T> {
     async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, ApiError> {
         match Path::<T>::from_request_parts(parts, app).await {
             Ok(Path(value)) => Ok(Self(value)),
-            Err(rejection) => Err(Problem::invalid("", format!("invalid path: {}", rejection.body_text())).into()),
+            Err(rejection) => {
+                let text = rejection.body_text();
+                let reason = text.strip_prefix("Invalid URL: ").unwrap_or(&text);
+                Err(Problem::invalid("", format!("invalid path: {reason}")).into())
+            }
         }
     }
 }

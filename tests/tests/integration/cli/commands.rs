@@ -92,7 +92,9 @@ async fn collections_are_created_and_dropped(atoll: &CommandLine) {
     atoll.run(&create).await.expect(0).expect_stdout(&["collection notes is active"]);
     atoll.run(&create).await.expect(0).expect_stdout(&["collection notes is active"]);
     let conflict = atoll.run(&["collection", "create", "notes", "--dimensions", "4"]).await.expect(1);
-    conflict.expect_stderr(&["error:", "request id:", "next:", "atoll collection show"]);
+    conflict.expect_stderr(&["error:", "request id:", "dimensions 3", "changed to 4", "atoll collection show notes"]);
+    let conflict = atoll.run(&["alias", "set", "notes", "memory_entries"]).await.expect(1);
+    conflict.expect_stderr(&["notes is the name of a collection", "atoll collection show notes"]);
     let created = atoll.json(&["collection", "create", "words", "--no-vectors", "--durability", "local"]).await;
     assert_eq!(
         (&created["name"], &created["dimensions"], &created["state"]),
@@ -139,7 +141,11 @@ async fn entries_are_written_and_read(atoll: &CommandLine, scratch_dir: &Path) {
     let etag = stored["entries"][0]["etag"].as_str().unwrap();
     let conditional = [&second[..], &["--if-match", etag]].concat();
     atoll.run(&conditional).await.expect(0).expect_stdout(&["updated: k/1 é at version 2"]);
-    atoll.run(&conditional).await.expect(1).expect_stderr(&["next: check the stored entry: atoll get NAMESPACE KEY"]);
+    atoll
+        .run(&conditional)
+        .await
+        .expect(1)
+        .expect_stderr(&["next: check the stored entry: atoll get -c notes team:a 'k/1 é'"]);
     let absent = ["put", "team:a", "k/1 é", "--collection", "notes", "--vector", "[1, 1, 1]", "--if-absent"];
     atoll.run(&absent).await.expect(1).expect_stderr(&["error:"]);
     let piped = ["put", "team:a", "k2", "--collection", "notes", "--value-file", "-", "--vector", "[1, 1, 1]"];

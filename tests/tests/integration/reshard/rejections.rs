@@ -42,7 +42,7 @@ async fn impossible_requests_are_rejected_and_change_nothing() {
         (ReshardRequest::spread(LARGE, 1), "nothing to undo"),
         (ReshardRequest::spread(LARGE, 0), "1 to 32"),
         (ReshardRequest::spread(LARGE, 33), "1 to 32"),
-        (ReshardRequest::isolate("a%01b"), "namespace must match"),
+        (ReshardRequest::isolate("a%01b"), "remove its control characters"),
         (ReshardRequest::spread(&"n".repeat(300), 2), "256"),
         (no_pause, "50 to 4000"),
     ] {

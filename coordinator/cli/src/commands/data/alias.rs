@@ -5,6 +5,7 @@ use crate::output::{CliOutput, format_table};
 use atoll_client::{Client, path};
 use atoll_proto::CollectionName;
 use atoll_proto::api::collection::{AliasInfo, AliasList, PutAliasRequest};
+use atoll_proto::api::problem::ProblemCode;
 
 /// Subcommands of `atoll alias`.
 #[derive(Debug, clap::Subcommand)]
@@ -30,7 +31,12 @@ impl AliasCommand {
     pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
         match self {
             Self::Set { name, collection } => {
-                let response = client.put(&path::alias(&name), &PutAliasRequest { collection }).await?;
+                let step = format!("see the collection that has this name: atoll collection show {name}");
+                let response = client.put(&path::alias(&name), &PutAliasRequest { collection }).await;
+                let response = response.map_err(|error| {
+                    CommandError::from(error).with_next_step(ProblemCode::AlreadyExists, Some(step))
+                })?;
+
                 output.print_response(&response, |alias: AliasInfo| {
                     format!("alias {} points to collection {}", alias.name, alias.collection)
                 })

@@ -189,7 +189,12 @@ impl CreateArgs {
             }
         };
 
-        let response = client.put(&path::collection(name, ""), &self.merge_settings(&base)).await?;
+        let response = client.put(&path::collection(name, ""), &self.merge_settings(&base)).await;
+        let response = response.map_err(|error| {
+            let step = format!("see its current settings: atoll collection show {name}");
+            CommandError::from(error).with_next_step(ProblemCode::CollectionSettingsConflict, Some(step))
+        })?;
+
         output.print_response(&response, |info: CollectionInfo| {
             format!("collection {} is {}", info.name, wire_name(&info.state))
         })

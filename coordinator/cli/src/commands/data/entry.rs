@@ -4,11 +4,12 @@ use super::search::INCLUDES;
 use super::vector_input::VectorInput;
 use crate::commands::{CollectionSelector, connection, one_of};
 use crate::output::error::CommandError;
-use crate::output::{CliOutput, print_stderr};
+use crate::output::{CliOutput, print_stderr, shell_word};
 use atoll_client::{Client, Method, path};
 use atoll_proto::api::entry::{
     Entry, EntryBody, EntryId, EntryList, GetEntriesRequest, IncludeField, Metadata, WriteResponse, WriteStatus,
 };
+use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::api::search::Consistency;
 use atoll_proto::types::exact_number::{self, INEXACT_NUMBER};
 use atoll_proto::types::json::PlainJson;
@@ -150,11 +151,21 @@ pub(crate) async fn put(args: PutArgs, client: &Client, output: &CliOutput) -> R
     let response = match send().await {
         Err(first_error) if first_error.is_outcome_unknown() => match send().await {
             // The retry was inconclusive, so the first attempt may still have been applied.
-            Err(error) if !error.is_final() => return Err(first_error.into()),
-            response => response?,
+            Err(error) if !error.is_final() => Err(first_error),
+            response => response,
         },
-        response => response?,
+        response => response,
     };
+
+    let step = format!(
+        "check the stored entry: atoll get -c {} {} {}",
+        args.collection.collection,
+        shell_word(args.namespace.as_str()),
+        shell_word(args.key.as_str())
+    );
+    let codes = [ProblemCode::AlreadyExists, ProblemCode::VersionMismatch, ProblemCode::WriteOutcomeUnknown];
+    let add_step = |error: CommandError, code| error.with_next_step(code, Some(step.clone()));
+    let response = response.map_err(|error| codes.into_iter().fold(error.into(), add_step))?;
 
     if output.json {
         return output.print_line(response.text().trim_end());

@@ -226,11 +226,13 @@ async fn ensure_collection(client: &Client, saved: &BackupCollection) -> Result<
         Err(error) => return Err(error.into()),
     };
 
-    if existing.changed_immutable_field(&saved.settings).is_some() {
+    if let Some(field) = existing.changed_immutable_field(&saved.settings) {
         return Err(CommandError::Failed(format!(
-            "collection {} already exists with different dimensions, metric, vector_type or distribution; \
-             drop it first, or select other collections with --collection",
-            saved.name
+            "collection {} already exists with {field} {}, but the backup has {}; drop it first, or select other \
+             collections with --collection",
+            saved.name,
+            existing.describe_value(field),
+            saved.settings.describe_value(field)
         )));
     }
     if existing == saved.settings {

@@ -394,7 +394,12 @@ impl Catalog {
             return CommandOutcome::Rejected(CommandRejection::BeingDropped { name });
         }
         if let Some(field) = existing.settings.changed_immutable_field(&settings) {
-            return CommandOutcome::Rejected(CommandRejection::SettingsConflict { name, field: field.to_owned() });
+            return CommandOutcome::Rejected(CommandRejection::SettingsConflict {
+                name,
+                field: field.to_owned(),
+                current: existing.settings.describe_value(field),
+                requested: settings.describe_value(field),
+            });
         }
 
         if existing.settings != settings {
