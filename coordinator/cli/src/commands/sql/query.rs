@@ -13,6 +13,7 @@ use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::api::sql::{CreateSqlLoginRequest, CreateSqlLoginResponse, SQL_LOGINS_PATH, SqlShard, SqlShardList};
 use atoll_proto::{Namespace, ShardId, SqlLoginName};
 use futures::{StreamExt, TryStreamExt, stream};
+use postgres_protocol::escape::escape_literal;
 use secrecy::SecretString;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -109,6 +110,7 @@ impl QueryArgs {
         let combines_rows = self.all_shards || self.csv || output.json;
         if combines_rows && let Some(statement) = self.statement.as_deref() {
             let rows = retry(signals, || self.query_shards(client, psql, statement)).await?;
+            self.print_scope_notes(rows.shard_count);
             if output.json {
                 return output.print_line(rows.json());
             }
@@ -118,9 +120,28 @@ impl QueryArgs {
         }
 
         let (shard, search_path) = retry(signals, || self.locate_shard(client, psql)).await?;
+        self.print_scope_notes(1);
+
         let statement = self.statement.iter().map(|statement| format!("--command={statement}"));
         let arguments: Vec<String> = statement.chain(self.psql_arguments.iter().cloned()).collect();
         psql.open(&shard, &search_path, &arguments).await
+    }
+
+    /// Warns that a statement on `shard_count` shards does not act as it would on a single table.
+    fn print_scope_notes(&self, shard_count: usize) {
+        if let Some(namespace) = &self.namespace {
+            print_stderr(format_args!(
+                "note: the tables also contain the other namespaces of the shard; to exclude them, add: where \
+                 namespace = {}",
+                escape_literal(namespace.as_str()).trim_start()
+            ));
+        }
+        if shard_count > 1 {
+            print_stderr(format_args!(
+                "note: {shard_count} shards ran the statement separately, so aggregates, ORDER BY and LIMIT apply per \
+                 shard; for merged results, use atoll sql link"
+            ));
+        }
     }
 
     /// Returns the selected shard and its search path.

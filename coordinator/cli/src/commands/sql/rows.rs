@@ -46,6 +46,8 @@ impl ResultSet {
 pub(super) struct CombinedRows {
     columns: Vec<String>,
     rows: Vec<ShardRow>,
+    /// The number of shards that ran the statement.
+    pub(super) shard_count: usize,
 }
 
 #[derive(Debug)]
@@ -65,6 +67,7 @@ impl ShardRow {
 impl CombinedRows {
     /// Returns `None` if the results have different columns.
     pub(super) fn new(results: Vec<(ShardId, ResultSet)>) -> Option<Self> {
+        let shard_count = results.len();
         let mut columns = results.first()?.1.columns.clone();
         let mut rows = Vec::new();
         for (shard, result) in results {
@@ -75,7 +78,7 @@ impl CombinedRows {
         }
 
         columns.insert(0, "shard".to_owned());
-        Some(Self { columns, rows })
+        Some(Self { columns, rows, shard_count })
     }
 
     pub(super) fn table(&self) -> String {

@@ -50,11 +50,17 @@ async fn sql_command_joins_on_one_shard_and_combines_all_shards() {
     }
     let mut command = SqlCommand { atoll: atoll.clone(), options: vec!["--psql".to_owned(), psql_path(&cluster)] };
 
-    command.run(&["--namespace", "a:1", "-c", JOIN]).await.expect(0).expect_stdout(&["own/red/2", SECRET]);
+    command
+        .run(&["--namespace", "a:1", "-c", JOIN])
+        .await
+        .expect(0)
+        .expect_stdout(&["own/red/2", SECRET])
+        .expect_stderr(&["other namespaces", "where namespace = 'a:1'"]);
     command.run(&["--namespace", "a:1", "--", "-At"]).await.expect(0).expect_stdout(&["from stdin"]);
     assert_eq!(command.namespaces().await, ALL);
     let csv = command.run(&["--all-shards", "--csv", "-c", "select 'a,b' as v, null as w"]).await.expect(0);
     assert_eq!(csv.stdout, "shard,v,w\n0,\"a,b\",\n1,\"a,b\",\n2,\"a,b\",\n");
+    csv.expect_stderr(&["3 shards ran the statement separately", "atoll sql link"]);
     let fails_on_one = "select 1 / (current_schema <> 's0001_g1')::int";
     let failed = command.run(&["--all-shards", "-c", fails_on_one]).await.expect(1);
     assert_eq!(failed.expect_stderr(&["shard 1", "division by zero"]).stdout, "");
