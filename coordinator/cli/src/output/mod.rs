@@ -77,16 +77,7 @@ impl CliOutput {
 
     /// Colors `text` red if standard error supports color.
     pub(crate) fn red(&self, text: &str) -> String {
-        self.paint("31;1", text)
-    }
-
-    /// Colors `text` green if standard error supports color.
-    pub(crate) fn green(&self, text: &str) -> String {
-        self.paint("32;1", text)
-    }
-
-    fn paint(&self, code: &str, text: &str) -> String {
-        if self.use_color { format!("\u{1b}[{code}m{text}\u{1b}[0m") } else { text.to_owned() }
+        if self.use_color { format!("\u{1b}[31;1m{text}\u{1b}[0m") } else { text.to_owned() }
     }
 }
 

@@ -77,7 +77,7 @@ async fn status_and_lists_show_the_topology(atoll: &CommandLine) {
     };
     poll::until("atoll doctor to report no findings", Duration::from_secs(60), check_health)
         .await
-        .expect_stderr(&["nothing is wrong"]);
+        .expect_stdout(&["nothing is wrong"]);
     assert_eq!(atoll.json(&["doctor"]).await, json!({"findings": []}));
     atoll.run(&["--version"]).await.expect(0).expect_stdout(&["atoll "]);
     // The flag takes precedence over the environment variable.

@@ -2,7 +2,7 @@
 //! each with its suggested fix.
 
 use crate::output::error::CommandError;
-use crate::output::{CliOutput, pluralize, print_stderr};
+use crate::output::{CliOutput, pluralize};
 use atoll_client::Client;
 use atoll_proto::api::finding::Severity;
 use serde::Deserialize;
@@ -42,8 +42,7 @@ pub(crate) async fn run(client: &Client, output: &CliOutput) -> Result<(), Comma
     if problem_count == 0 {
         let summary =
             if findings.is_empty() { "nothing is wrong" } else { "nothing is wrong; the findings are advice" };
-        print_stderr(output.green(summary));
-        return Ok(());
+        return if output.json { Ok(()) } else { output.print_line(summary) };
     }
 
     Err(CommandError::Failed(format!("the cluster has {}", pluralize(problem_count as u64, "finding"))))
