@@ -156,7 +156,7 @@ fn coordinator_config(directory: &ClusterDirectory, topology: &Topology, coordin
             bootstrap: should_bootstrap.then_some(true),
             join,
             shards: topology.shards,
-            initial_groups: topology.group_count(),
+            initial_groups: topology.initial_groups(),
             replicas: topology.replicas,
             secret_file: directory.cluster_secret_file(),
         },

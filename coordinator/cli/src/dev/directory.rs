@@ -236,7 +236,7 @@ fn lock_directory(root: &Path) -> Result<File, CommandError> {
             // The PID is only used in the error message, so a failed read can be ignored.
             let _ = lock.read_to_string(&mut pid);
             return Err(CommandError::Failed(format!(
-                "another `atoll dev` (pid {}) is running in {}; stop it, or use a different --data-dir and --port",
+                "another `atoll dev` (pid {}) is running in {}; stop it first, or use a different --data-dir and --port",
                 pid.trim(),
                 root.display()
             )));

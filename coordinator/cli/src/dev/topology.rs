@@ -1,6 +1,6 @@
 //! The size of a development cluster, and the names, ports and URLs derived from it.
 //!
-//! The topology is saved at the first start, and later starts must not specify conflicting flags.
+//! The topology is saved at the first start, and later starts may only add workers.
 //! Coordinators and workers are numbered from 1.
 
 use crate::commands::connection::client_builder;
@@ -28,8 +28,8 @@ pub(super) const MAX_WORKERS: u16 = POSTGRES_PORT_OFFSET - AGENT_PORT_OFFSET;
 /// Highest base port that leaves room for all derived ports.
 pub(super) const MAX_BASE_PORT: u16 = u16::MAX - POSTGRES_PORT_OFFSET - MAX_WORKERS;
 
-/// The layout of a cluster, saved as `topology.json`. It cannot change after the first start,
-/// because the catalog and the data directories depend on it.
+/// The layout of a cluster, saved as `topology.json`. After the first start it can only gain
+/// workers, because the catalog and the data directories depend on it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Topology {
     format: u32,
@@ -38,6 +38,9 @@ pub(super) struct Topology {
     /// Number of workers per group.
     #[serde(default = "default_replicas")]
     pub(super) replicas: u16,
+    /// The number of groups at the first start, or `None` if no group was added since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    initial_groups: Option<u16>,
     pub(super) coordinators: u16,
     pub(super) shards: u32,
     /// Base port: the first coordinator's client port, from which all others are derived. It is
@@ -99,6 +102,7 @@ impl Topology {
             format: FORMAT_VERSION,
             workers: flags.workers.unwrap_or(3),
             replicas: flags.replicas.unwrap_or(1),
+            initial_groups: None,
             coordinators: flags.coordinators.unwrap_or(1),
             shards: flags.shards.unwrap_or(12),
             port: flags.port.unwrap_or(DEFAULT_PORT),
@@ -123,6 +127,14 @@ impl Topology {
         Ok(topology)
     }
 
+    /// Raises the number of workers to `workers`, if that is larger. The new groups own no shards.
+    pub(super) fn grow_to(&mut self, workers: u16) {
+        if workers > self.workers {
+            self.initial_groups = Some(self.initial_groups());
+            self.workers = workers;
+        }
+    }
+
     /// Returns one message for each flag whose value differs from this topology.
     pub(super) fn conflicting_flags(&self, flags: &TopologyFlags) -> Vec<String> {
         let TopologyFlags { workers, replicas, coordinators, shards, port } = flags;
@@ -139,7 +151,7 @@ impl Topology {
             if let Some(requested) = requested
                 && requested != existing
             {
-                conflicts.push(format!("{flag} {requested}, but it was created with {flag} {existing}"));
+                conflicts.push(format!("{flag} {requested}, but it has {flag} {existing}"));
             }
         }
 
@@ -158,6 +170,11 @@ impl Topology {
 
     pub(super) fn group_count(&self) -> u16 {
         self.workers / self.replicas
+    }
+
+    /// Returns the number of groups over which the shards were first placed.
+    pub(super) fn initial_groups(&self) -> u16 {
+        self.initial_groups.unwrap_or(self.group_count())
     }
 
     /// Returns the name of a worker's group. Consecutive workers form a group.
@@ -253,8 +270,19 @@ mod tests {
             TopologyFlags { workers: Some(3), port: Some(7701), coordinators: Some(1), ..TopologyFlags::default() };
         assert_eq!(
             saved.conflicting_flags(&other),
-            ["--workers 3, but it was created with --workers 2", "--port 7701, but it was created with --port 7700"]
+            ["--workers 3, but it has --workers 2", "--port 7701, but it has --port 7700"]
         );
+    }
+
+    #[test]
+    fn growth_keeps_the_initial_groups_and_never_shrinks() {
+        let mut topology = Topology::new(&TopologyFlags::default(), "/pg".into());
+        for workers in [4, 6, 2] {
+            topology.grow_to(workers);
+        }
+
+        let saved = Topology::parse(&serde_json::to_string(&topology).unwrap()).unwrap();
+        assert_eq!((saved.workers, saved.initial_groups()), (6, 3));
     }
 
     #[test]

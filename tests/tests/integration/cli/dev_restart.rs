@@ -1,5 +1,5 @@
 //! Verifies that `atoll dev --sample` survives the loss of its terminal when started as with
-//! `nohup`, and that a restart keeps the user's changes to the sample data.
+//! `nohup`, and that a restart keeps the user's changes to the sample data and can add a worker.
 
 #![allow(clippy::unwrap_used)]
 
@@ -28,7 +28,7 @@ async fn dev_survives_hangup_and_keeps_sample_changes_on_restart() {
     let root = temp::create_directory("dev_restart");
     let data_dir = root.join("cluster");
     let client = TestClient::new(&format!("http://127.0.0.1:{}", ports.first()));
-    let mut dev = start_dev(&data_dir, ports.first()).await;
+    let mut dev = start_dev(&data_dir, ports.first(), "1").await;
 
     // Simulate a closed terminal: `dev` receives SIGHUP, and its message about the killed
     // coordinator goes to a closed pipe.
@@ -51,7 +51,13 @@ async fn dev_survives_hangup_and_keeps_sample_changes_on_restart() {
     client.patch(&changed, &json!({"value": "mine"})).await.expect(200);
     stop_dev(dev).await;
 
-    dev = start_dev(&data_dir, ports.first()).await;
+    // The cluster now has more groups than shards, which a new cluster must not have.
+    dev = start_dev(&data_dir, ports.first(), "2").await;
+    poll::until("the new group to be listed", PROCESS_TIMEOUT, async || {
+        let groups = client.get("/v1/admin/groups").await.text();
+        if groups.contains("\"g2\"") { Ok(()) } else { Err(groups) }
+    })
+    .await;
     client.get(&deleted).await.expect(404);
     client.get(&example).await.expect(404);
     assert_eq!(client.get(&changed).await.expect(200).json()["value"], "mine");
@@ -62,14 +68,14 @@ async fn dev_survives_hangup_and_keeps_sample_changes_on_restart() {
 /// Starts `atoll dev` with SIGHUP ignored, as `nohup` does, waits until it is ready, and then
 /// closes its output pipes. If the test drops the child, `dev` is killed and its processes stop
 /// too.
-async fn start_dev(data_dir: &Path, port: u16) -> Child {
+async fn start_dev(data_dir: &Path, port: u16, workers: &str) -> Child {
     let mut command = Command::new("sh");
     command.args(["-c", "trap '' HUP; exec \"$0\" \"$@\""]).arg(binary_path("atoll")).args([
         "dev",
         "--sample",
         "--no-embedder",
     ]);
-    command.args(["--workers", "1", "--shards", "1", "--port", &port.to_string()]).arg("--data-dir").arg(data_dir);
+    command.args(["--workers", workers, "--shards", "1", "--port", &port.to_string()]).arg("--data-dir").arg(data_dir);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut dev = command.spawn().unwrap();
     let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines();
