@@ -77,6 +77,8 @@ pub struct ApiError {
     pub failures: Vec<ShardFailure>,
     /// The number of entries that a request deleted before it failed with `delete-incomplete`.
     pub deleted: Option<u64>,
+    /// The position from which a delete by filter continues after `delete-incomplete`.
+    pub resume_after: Option<String>,
     /// The JSON text as it was received.
     #[serde(skip)]
     pub document: String,

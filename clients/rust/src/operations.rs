@@ -4,6 +4,7 @@
 use crate::client::Client;
 use crate::error::Error;
 use crate::path;
+use crate::request::RequestBuilder;
 use atoll_proto::api::collection::{
     AliasInfo, AliasList, CollectionInfo, CollectionList, DropCollectionResponse, PutAliasRequest,
 };
@@ -11,13 +12,16 @@ use atoll_proto::api::entry::{
     AppendEntriesRequest, DeleteResponse, Entry, EntryBody, EntryList, GetEntriesRequest, WriteBatchRequest,
     WriteResponse,
 };
+use atoll_proto::api::filter::Filter;
 use atoll_proto::api::moves::{CompactRequest, MoveInfo, NewShardRequest, SpreadRequest};
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::api::search::{SearchRequest, SearchResponse};
 use atoll_proto::api::update::{UpdateEntriesRequest, UpdateResponse};
 use atoll_proto::{CollectionName, CollectionSettings, EntryKey, MoveId, Namespace, ShardId};
+use http::Method;
+use serde_json::json;
 
-/// A namespace's delete is repeated this many times in a row if its first transaction has an unknown outcome.
+/// A large delete is repeated this many times in a row if its first transaction has an unknown outcome.
 const MAX_DELETE_RETRIES: u32 = 5;
 
 /// Typed operations. Each can fail with any [`Error`]; notable cases are listed with the method.
@@ -136,31 +140,30 @@ impl Client {
         &self,
         collection: &CollectionName,
         namespace: &Namespace,
-        mut on_progress: impl FnMut(u64),
+        on_progress: impl FnMut(u64),
     ) -> Result<DeleteResponse, Error> {
         let path = path::namespace(collection, namespace);
-        let mut deleted = 0;
-        let mut unknown_outcomes = 0;
+        delete_until_complete(|_| self.request(Method::DELETE, &path), on_progress).await
+    }
 
-        loop {
-            match self.delete(&path).await {
-                Ok(response) => {
-                    deleted += response.json::<DeleteResponse>()?.deleted;
-                    return Ok(DeleteResponse { deleted });
-                }
-                Err(Error::Api(error)) if error.is(ProblemCode::DeleteIncomplete) => {
-                    deleted += error.deleted.unwrap_or(0);
-                    unknown_outcomes = 0;
-                    on_progress(deleted);
-                }
-                Err(Error::Api(error))
-                    if error.is(ProblemCode::WriteOutcomeUnknown) && unknown_outcomes < MAX_DELETE_RETRIES =>
-                {
-                    unknown_outcomes += 1;
-                }
-                Err(error) => return Err(error),
-            }
-        }
+    /// Deletes a namespace's entries that match a filter, like [`Self::delete_namespace`].
+    ///
+    /// # Errors
+    ///
+    /// After a failure, some entries may have been deleted. Another call deletes the rest.
+    pub async fn delete_by_filter(
+        &self,
+        collection: &CollectionName,
+        namespace: &Namespace,
+        filter: &Filter,
+        on_progress: impl FnMut(u64),
+    ) -> Result<DeleteResponse, Error> {
+        let body = json!({"namespace": namespace, "filter": filter});
+        let request = |resume_after| {
+            let route = format!("/entries/delete{}", path::query(&[("resume_after", resume_after)]));
+            self.request(Method::POST, &path::collection(collection, &route)).json(&body)
+        };
+        delete_until_complete(request, on_progress).await
     }
 
     /// Writes several entries.
@@ -252,5 +255,36 @@ impl Client {
     /// The code `move-not-found` means that this coordinator has no record of the job.
     pub async fn get_move(&self, id: MoveId) -> Result<MoveInfo, Error> {
         self.get(&format!("/v1/admin/moves/{id}")).await?.json()
+    }
+}
+
+/// Repeats a delete until it is complete. `request` receives the latest `resume_after`.
+async fn delete_until_complete(
+    request: impl Fn(Option<String>) -> RequestBuilder,
+    mut on_progress: impl FnMut(u64),
+) -> Result<DeleteResponse, Error> {
+    let mut deleted = 0;
+    let mut resume_after = None;
+    let mut unknown_outcomes = 0;
+
+    loop {
+        match request(resume_after.clone()).send().await {
+            Ok(response) => {
+                deleted += response.json::<DeleteResponse>()?.deleted;
+                return Ok(DeleteResponse { deleted });
+            }
+            Err(Error::Api(error)) if error.is(ProblemCode::DeleteIncomplete) => {
+                deleted += error.deleted.unwrap_or(0);
+                resume_after = error.resume_after.or(resume_after);
+                unknown_outcomes = 0;
+                on_progress(deleted);
+            }
+            Err(Error::Api(error))
+                if error.is(ProblemCode::WriteOutcomeUnknown) && unknown_outcomes < MAX_DELETE_RETRIES =>
+            {
+                unknown_outcomes += 1;
+            }
+            Err(error) => return Err(error),
+        }
     }
 }

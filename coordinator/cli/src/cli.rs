@@ -20,8 +20,11 @@ struct HelpGroup {
 
 const HELP_GROUPS: &[HelpGroup] = &[
     HelpGroup { heading: "Get started", commands: &["dev", "sample", "plan"] },
-    HelpGroup { heading: "Write, read and search", commands: &["put", "get", "search", "sql"] },
-    HelpGroup { heading: "Organize entries", commands: &["collection", "alias", "namespace"] },
+    HelpGroup {
+        heading: "Write, read and search",
+        commands: &["put", "get", "list", "count", "delete", "search", "sql"],
+    },
+    HelpGroup { heading: "Organize entries", commands: &["collection", "alias", "namespace", "embedder"] },
     HelpGroup { heading: "Import, export and back up", commands: &["import", "export", "backup", "restore"] },
     HelpGroup { heading: "Monitor", commands: &["status", "doctor", "events", "recall"] },
     HelpGroup { heading: "Set up hosts", commands: &["init", "token", "join"] },
@@ -110,10 +113,19 @@ pub(crate) enum Command {
     /// List, show, locate, isolate, spread and delete namespaces.
     #[command(subcommand)]
     Namespace(data::namespace::NamespaceCommand),
+    /// List the embedders, which compute vectors from text.
+    #[command(subcommand)]
+    Embedder(admin::embedders::EmbedderCommand),
     /// Write one entry.
     Put(data::entry::PutArgs),
     /// Read entries by key.
     Get(data::entry::GetArgs),
+    /// List entries, one page at a time.
+    List(data::entry::list::ListArgs),
+    /// Count entries, in total or by the values of a field.
+    Count(data::entry::count::CountArgs),
+    /// Permanently delete entries by key or by a filter.
+    Delete(data::entry::delete::DeleteArgs),
     /// Search by text, by a vector or by a stored entry.
     Search(data::search::SearchArgs),
     /// Query shards with psql or from your own database, and manage SQL logins.
@@ -191,12 +203,16 @@ impl Command {
             Self::Collection(command) => with_client(connection, async move |client| command.run(client, output).await),
             Self::Alias(command) => with_client(connection, async move |client| command.run(client, output).await),
             Self::Namespace(command) => with_client(connection, async move |client| command.run(client, output).await),
+            Self::Embedder(command) => with_client(connection, async move |client| command.run(client, output).await),
             Self::Put(args) => {
                 with_client(connection, async move |client| data::entry::put(args, client, output).await)
             }
             Self::Get(args) => {
                 with_client(connection, async move |client| data::entry::get(args, client, output).await)
             }
+            Self::List(args) => with_client(connection, async move |client| args.run(client, output).await),
+            Self::Count(args) => with_client(connection, async move |client| args.run(client, output).await),
+            Self::Delete(args) => with_client(connection, async move |client| args.run(client, output).await),
             Self::Search(args) => {
                 with_client(connection, async move |client| data::search::run(args, client, output).await)
             }
@@ -303,6 +319,18 @@ mod tests {
 
         assert!(help.contains("\n\nGet started:\n  dev          Run a complete local cluster"), "{help}");
         assert!(help.contains("--url <URL>") && !help.contains("Commands:"), "{help}");
+    }
+
+    #[test]
+    fn collection_and_namespace_options_have_short_names() {
+        let mut pending = vec![Cli::command()];
+        while let Some(command) = pending.pop() {
+            for (long, short) in [("collection", 'c'), ("namespace", 'n')] {
+                let option = command.get_arguments().find(|argument| argument.get_long() == Some(long));
+                assert!(option.is_none_or(|option| option.get_short() == Some(short)), "{command} --{long}");
+            }
+            pending.extend(command.get_subcommands().cloned());
+        }
     }
 
     #[test]

@@ -53,6 +53,10 @@ impl Embedder {
         })
     }
 
+    pub(super) fn model(&self) -> &str {
+        &self.settings.model
+    }
+
     pub(super) fn reload(&self) {
         log_reload(&format!("embedders.{}", self.name), self.endpoint.reload());
     }

@@ -61,6 +61,11 @@ impl Embedders {
         Ok(Self { by_name, query_cache, metrics: metrics.clone() })
     }
 
+    /// Returns each embedder's name and model, sorted by name.
+    pub(crate) fn models(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.by_name.iter().map(|(name, embedder)| (name.as_str(), embedder.model()))
+    }
+
     /// Reloads the API keys and CA certificates. After an error, which is logged, an embedder keeps
     /// its previous ones.
     pub(crate) fn reload(&self) {

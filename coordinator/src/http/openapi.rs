@@ -3,8 +3,8 @@
 //! for browsers are routed elsewhere and left undocumented.
 
 use super::routes::admin::{
-    activity, archive, cluster, credentials, failover, groups, index_builds, keys, moves, rebalance, rebalance_policy,
-    rebalance_run, replicas, reshard, sql,
+    activity, archive, cluster, credentials, embedders, failover, groups, index_builds, keys, moves, rebalance,
+    rebalance_policy, rebalance_run, replicas, reshard, sql,
 };
 use super::routes::data::{aliases, backup, collections, entries, import_export, namespaces, recall, search};
 use super::routes::service;
@@ -77,6 +77,7 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(reshard::isolate))
         .routes(routes!(reshard::spread))
         .routes(routes!(index_builds::builds))
+        .routes(routes!(embedders::embedders))
         .routes(routes!(archive::show))
         .routes(routes!(archive::start_backups))
         .routes(routes!(archive::create_restore_point))

@@ -142,6 +142,7 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("get", "/v1/admin/moves/{id}", Admin, No, no_body),
     op("post", "/v1/admin/moves/{id}/cancel", Admin, No, no_body),
     op("get", "/v1/admin/builds", Admin, No, no_body),
+    op("get", "/v1/admin/embedders", Admin, No, no_body),
     op("get", "/v1/admin/archive", Admin, No, no_body),
     op("post", "/v1/admin/archive/backups", Admin, No, no_body),
     op("post", "/v1/admin/archive/restore-points", Admin, No, no_body),

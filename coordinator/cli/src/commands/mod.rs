@@ -22,7 +22,7 @@ use serde::de::value::{Error as WordError, StrDeserializer};
 #[derive(Debug, clap::Args)]
 pub(crate) struct CollectionSelector {
     /// Name of an existing collection. A new cluster has `memory_entries`, with 384 dimensions.
-    #[arg(long, value_name = "NAME", default_value = "memory_entries")]
+    #[arg(short, long, value_name = "NAME", default_value = "memory_entries")]
     pub(crate) collection: CollectionName,
 }
 

@@ -4,7 +4,7 @@ pub mod events;
 pub mod traffic;
 
 use crate::api::index_build::HnswBuild;
-use crate::{CatalogVersion, CoordinatorId, Generation, Namespace, ShardId};
+use crate::{CatalogVersion, CollectionName, CoordinatorId, Generation, Namespace, ShardId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -308,6 +308,26 @@ pub struct ShardInfo {
     #[serde(rename = "move")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub move_id: Option<u64>,
+}
+
+/// Response of `GET /v1/admin/embedders`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct EmbedderList {
+    /// The embedders of the coordinator that served the request, sorted by name.
+    pub embedders: Vec<EmbedderInfo>,
+}
+
+/// An endpoint that computes vectors from text.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct EmbedderInfo {
+    /// The name for a collection's `embedder` setting.
+    pub name: String,
+    /// The model that is requested from the endpoint.
+    pub model: String,
+    /// The collections that use the embedder.
+    pub collections: Vec<CollectionName>,
 }
 
 /// Response of `GET /v1/admin/builds`.

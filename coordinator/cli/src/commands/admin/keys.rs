@@ -61,7 +61,7 @@ pub(crate) enum KeyCommand {
         access: KeyAccess,
         /// Limit the key to a namespace, or to a prefix such as `team-a:*`. Can be repeated.
         /// Defaults to all namespaces. Not allowed with --access admin.
-        #[arg(long = "namespace", value_name = "NAMESPACE")]
+        #[arg(short, long = "namespace", value_name = "NAMESPACE")]
         namespaces: Vec<NamespacePattern>,
         /// Lifetime of the key, such as 12h or 30d, up to 10 years. By default the key never
         /// expires.

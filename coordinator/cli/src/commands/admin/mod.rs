@@ -2,6 +2,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod doctor;
+pub(crate) mod embedders;
 pub(crate) mod events;
 pub(crate) mod failover;
 pub(crate) mod groups;

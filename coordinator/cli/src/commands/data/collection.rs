@@ -46,11 +46,21 @@ Examples:
   atoll collection create docs --dimensions 768 --index-kind hnsw --reindex-schedule \"0 3 * * 0\"
   atoll collection create settings --no-vectors --distribution reference";
 
+const UPDATE_HELP: &str = "\
+The dimensions, metric, vector type and distribution cannot be changed.
+
+Examples:
+  atoll collection update notes --text-index german
+  atoll collection update notes --ttl-seconds 86400 --namespace-quota-entries 100000";
+
 /// Subcommands of `atoll collection`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum CollectionCommand {
     /// Create a collection, or update the settings of an existing one.
     Create(CreateArgs),
+    /// Change some settings of an existing collection, and keep the others.
+    #[command(after_help = UPDATE_HELP)]
+    Update(CreateArgs),
     /// List all collections with their entry counts and sizes.
     List,
     /// Show a collection's settings, size and index status.
@@ -69,6 +79,7 @@ pub(crate) enum CollectionCommand {
         wait: bool,
     },
     /// Drop a collection and permanently delete all its entries.
+    #[command(visible_alias = "delete")]
     Drop {
         /// Name of the collection.
         name: CollectionName,
@@ -248,6 +259,11 @@ impl CollectionCommand {
     pub(crate) async fn run(self, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
         match self {
             Self::Create(args) => args.run(client, output).await,
+            Self::Update(args) => {
+                // A misspelled name must not create a collection.
+                client.get_collection(&args.name).await?;
+                args.run(client, output).await
+            }
             Self::List => {
                 let response = client.get("/v1/collections").await?;
                 output.print_response(&response, |list: CollectionList| format_collections(&list.collections))

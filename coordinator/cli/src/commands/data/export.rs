@@ -40,7 +40,7 @@ pub(crate) struct ExportArgs {
     #[command(flatten)]
     collection: CollectionSelector,
     /// Export only this namespace (default: all namespaces).
-    #[arg(long, value_name = "NAMESPACE")]
+    #[arg(short, long, value_name = "NAMESPACE")]
     namespace: Option<Namespace>,
     /// Write to this file, gzipped if it ends in .gz. The file appears only once it is complete
     /// (default: standard output).

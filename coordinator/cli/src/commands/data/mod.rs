@@ -16,5 +16,6 @@ pub(crate) mod recall;
 mod recency;
 pub(crate) mod restore;
 mod restore_catalog;
+mod scope;
 pub(crate) mod search;
 mod vector_input;

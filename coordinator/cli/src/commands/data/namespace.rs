@@ -5,7 +5,7 @@ use crate::commands::CollectionSelector;
 use crate::commands::admin::reshard::{IsolateArgs, SpreadArgs};
 use crate::commands::confirm::Confirmation;
 use crate::output::error::CommandError;
-use crate::output::{CliOutput, format_table, or_dash, pluralize, print_stderr};
+use crate::output::{CliOutput, format_entry_count, format_table, or_dash, pluralize, print_stderr};
 use atoll_client::{Client, path};
 use atoll_proto::Namespace;
 use atoll_proto::api::admin::ShardList;
@@ -110,8 +110,7 @@ async fn delete(args: &NamespaceArgs, client: &Client, output: &CliOutput) -> Re
         return output.print_line(json!(response));
     }
 
-    let noun = if response.deleted == 1 { "entry" } else { "entries" };
-    output.print_line(format!("{} {noun} of namespace {} deleted", response.deleted, args.namespace))
+    output.print_line(format!("{} of namespace {} deleted", format_entry_count(response.deleted), args.namespace))
 }
 
 async fn list(args: ListNamespacesArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {

@@ -49,7 +49,7 @@ pub(crate) struct RecallArgs {
     #[arg(long, value_parser = one_of::<SearchProfile>(PROFILES))]
     profile: Vec<SearchProfile>,
     /// Take the sample queries from this namespace (repeatable; default: all namespaces).
-    #[arg(long, value_name = "NAMESPACE")]
+    #[arg(short, long, value_name = "NAMESPACE")]
     namespace: Vec<Namespace>,
     /// Run each query against all namespaces. By default, a real query searches its original
     /// namespaces, and a stored vector searches its own namespace.

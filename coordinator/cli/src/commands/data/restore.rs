@@ -52,11 +52,11 @@ pub(crate) struct RestoreArgs {
     /// File written by `atoll backup`, plain or gzipped. It is read twice, so it cannot be a pipe.
     file: PathBuf,
     /// Restore only this collection (repeatable; default: all collections).
-    #[arg(long = "collection", value_name = "NAME")]
+    #[arg(short, long = "collection", value_name = "NAME")]
     collections: Vec<CollectionName>,
     /// Restore only this namespace, or all that match `prefix*` (repeatable; default: all
     /// namespaces).
-    #[arg(long = "namespace", value_name = "NAMESPACE")]
+    #[arg(short, long = "namespace", value_name = "NAMESPACE")]
     namespaces: Vec<NamespacePattern>,
     /// Check that the file is complete and count the selected entries, without contacting the
     /// cluster.

@@ -3,11 +3,12 @@
 use super::like;
 use super::query_text::QueryText;
 use super::recency::RecencyOptions;
+use super::scope::send_to_allowed_namespaces;
 use super::vector_input::VectorInput;
 use crate::commands::{CollectionSelector, connection, one_of};
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, explain, format_table, or_dash, pluralize, print_stderr, to_single_line};
-use atoll_client::{Client, Method, path};
+use atoll_client::{Client, Method, Response, path};
 use atoll_proto::api::entry::{EntryId, IncludeField};
 use atoll_proto::api::explain::{ExplainRequest, ExplainResponse};
 use atoll_proto::api::filter::Filter;
@@ -19,6 +20,7 @@ use atoll_proto::api::search::{
 use atoll_proto::api::text::{Highlight, SearchMode};
 use atoll_proto::types::limits;
 use atoll_proto::{EntryKey, Namespace};
+use serde_json::{Value, json};
 use std::num::ParseFloatError;
 
 /// Values of `--profile`.
@@ -82,6 +84,7 @@ pub(crate) struct SearchArgs {
     /// Number of hits to return, 1 to 1000.
     #[arg(
         short,
+        long = "limit",
         value_name = "K",
         default_value_t = 10,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_K))
@@ -97,12 +100,13 @@ pub(crate) struct SearchArgs {
     #[arg(long, value_name = "N", requires = "group_by")]
     group_size: Option<u32>,
     /// Search this namespace (repeatable). Cannot be combined with --prefix, --all or --exclude.
-    #[arg(long, value_name = "NAMESPACE", conflicts_with_all = ["prefix", "all"])]
+    #[arg(short, long, value_name = "NAMESPACE", conflicts_with_all = ["prefix", "all"])]
     namespace: Vec<Namespace>,
     /// Search all namespaces that start with this prefix.
     #[arg(long, value_name = "TEXT", conflicts_with = "all")]
     prefix: Option<String>,
-    /// Search all namespaces (default).
+    /// Search all namespaces, and fail if the API key is limited to some. The default is all
+    /// namespaces that the key allows.
     #[arg(long)]
     all: bool,
     /// Exclude this namespace from the search (repeatable).
@@ -167,7 +171,7 @@ fn parse_finite(text: &str) -> Result<f64, String> {
     if number.is_finite() { Ok(number) } else { Err("expected a finite number".to_owned()) }
 }
 
-fn parse_filter(text: &str) -> Result<Filter, String> {
+pub(super) fn parse_filter(text: &str) -> Result<Filter, String> {
     serde_json::from_str(text).map_err(|error| error.to_string())
 }
 
@@ -241,12 +245,10 @@ pub(crate) async fn run(args: SearchArgs, client: &Client, output: &CliOutput) -
 }
 
 async fn run_plain(args: SearchArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
-    let request_path = path::collection(&args.collection.collection, "/search");
     let include = args.table_fields();
     let offset = args.offset;
 
-    let request = connection::request(client, Method::POST, &request_path, args.needs_embedding());
-    let response = request.json(&args.into_request()?).send().await?;
+    let response = send(args, client, "/search", |search| json!(search)).await?;
     if output.json {
         return output.print_line(response.text().trim_end());
     }
@@ -258,14 +260,13 @@ async fn run_plain(args: SearchArgs, client: &Client, output: &CliOutput) -> Res
 
 /// Uses the explain endpoint, which `--plan-only` and `--pg-plan` need.
 async fn run_explained(args: SearchArgs, client: &Client, output: &CliOutput) -> Result<(), CommandError> {
-    let request_path = path::collection(&args.collection.collection, "/search/explain");
     let analyze = !args.plan_only;
     let pg_plan = args.pg_plan;
     let include = args.table_fields();
     let offset = args.offset;
 
-    let request = connection::request(client, Method::POST, &request_path, args.needs_embedding());
-    let response = request.json(&ExplainRequest { search: args.into_request()?, analyze, pg_plan }).send().await?;
+    let to_body = |search| json!(ExplainRequest { search, analyze, pg_plan });
+    let response = send(args, client, "/search/explain", to_body).await?;
     if output.json {
         return output.print_line(response.text().trim_end());
     }
@@ -273,6 +274,27 @@ async fn run_explained(args: SearchArgs, client: &Client, output: &CliOutput) ->
     let response: ExplainResponse = response.json()?;
     let tree = explain::render(&response.explanation, output.width);
     print_results(response.answer.as_ref(), &include, offset, Some(tree), output)
+}
+
+/// Posts the search to `route` of the collection.
+async fn send(
+    args: SearchArgs,
+    client: &Client,
+    route: &str,
+    to_body: impl FnOnce(SearchRequest) -> Value,
+) -> Result<Response, CommandError> {
+    let collection = args.collection.collection.clone();
+    let has_default_scope = args.namespace.is_empty() && args.prefix.is_none() && !args.all;
+    let needs_embedding = args.needs_embedding();
+    let body = to_body(args.into_request()?);
+
+    let request_path = path::collection(&collection, route);
+    let request = || connection::request(client, Method::POST, &request_path, needs_embedding);
+    if has_default_scope {
+        return send_to_allowed_namespaces(client, &collection, request, body).await;
+    }
+
+    Ok(request().json(&body).send().await?)
 }
 
 /// Prints the hits, the rendered plan `tree` and a summary. `response` is `None` if the search was

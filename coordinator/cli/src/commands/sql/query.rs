@@ -29,7 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Debug, clap::Args)]
 pub(super) struct QueryArgs {
     /// Connect to the shard that holds this namespace.
-    #[arg(long)]
+    #[arg(short, long)]
     namespace: Option<Namespace>,
     /// Connect to this shard, for example one of a spread namespace.
     #[arg(long, value_name = "ID")]

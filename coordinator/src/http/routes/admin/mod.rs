@@ -4,6 +4,7 @@ pub(crate) mod activity;
 pub(crate) mod archive;
 pub(crate) mod cluster;
 pub(crate) mod credentials;
+pub(crate) mod embedders;
 pub(crate) mod failover;
 pub(crate) mod groups;
 pub(crate) mod index_builds;

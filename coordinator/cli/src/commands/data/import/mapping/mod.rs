@@ -44,7 +44,7 @@ type Layout = &'static [(EntryField, &'static str)];
 #[command(next_help_heading = "Column mapping")]
 pub(super) struct MappingOptions {
     /// Put all entries in this namespace (default: the `namespace` column, or `default`).
-    #[arg(long, value_name = "NAMESPACE", conflicts_with = "namespace_column")]
+    #[arg(short, long, value_name = "NAMESPACE", conflicts_with = "namespace_column")]
     pub(super) namespace: Option<Namespace>,
     /// Column with the namespace.
     #[arg(long, value_name = "COLUMN")]

@@ -1,4 +1,9 @@
-//! `atoll put` and `atoll get`: write one entry, and read entries by key.
+//! `atoll put` and `atoll get`: write one entry, and read entries by key. The submodules list, count
+//! and delete entries.
+
+pub(crate) mod count;
+pub(crate) mod delete;
+pub(crate) mod list;
 
 use super::search::INCLUDES;
 use super::vector_input::VectorInput;
