@@ -14,6 +14,7 @@ mod mcp;
 mod middleware;
 mod ndjson;
 mod openapi;
+mod openapi_examples;
 mod origin;
 mod problem;
 mod response_body;

@@ -2,6 +2,7 @@
 //! diverge. `/metrics`, `/openapi.json` ([`service::undocumented_routes`]), `/mcp` and the pages
 //! for browsers are routed elsewhere and left undocumented.
 
+use super::openapi_examples::add_examples;
 use super::routes::admin::{
     activity, archive, cluster, credentials, embedders, failover, groups, index_builds, keys, moves, rebalance,
     rebalance_policy, rebalance_run, replicas, reshard, sql,
@@ -12,6 +13,7 @@ use super::state::AppState;
 use std::collections::BTreeMap;
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
+use utoipa::openapi::tag::TagBuilder;
 use utoipa::openapi::{
     Content, InfoBuilder, Object, OpenApi, OpenApiBuilder, Ref, RefOr, ResponseBuilder, Schema, Type,
 };
@@ -20,14 +22,36 @@ use utoipa_axum::routes;
 
 const SECURITY_SCHEME: &str = "api_key";
 
+/// The sections of the API page, in order, with their descriptions.
+const TAGS: &[(&str, &str)] = &[
+    ("search", "Search by vector, by keyword or by both"),
+    ("entries", "Write, read, list, count and delete entries"),
+    ("collections", "Distributed tables of entries"),
+    ("namespaces", "The tenants of a collection"),
+    ("aliases", "Second names for collections"),
+    ("recall", "Measure the quality of approximate searches"),
+    ("keys", "API keys. Once the first key exists, every request needs one."),
+    ("sql", "Read-only SQL access to the shards"),
+    ("backup", "Logical backups"),
+    ("archive", "Base backups and restore points"),
+    ("moves", "Move, split and compact shards"),
+    ("admin", "Coordinators, groups, rebalancing and findings"),
+    ("service", "Health checks and the version"),
+];
+
 /// Returns all documented routes.
 pub(super) fn routes() -> OpenApiRouter<AppState> {
     let info = InfoBuilder::new()
         .title("Atoll")
         .version(env!("CARGO_PKG_VERSION"))
-        .description(Some("Vector search and storage, sharded across PostgreSQL servers."))
+        .description(Some(
+            "Vector search and storage, sharded across PostgreSQL servers. The examples use the sample data of \
+             `atoll dev --sample`.",
+        ))
         .build();
-    let document = OpenApiBuilder::new().info(info).build();
+    let tags =
+        TAGS.iter().map(|(name, description)| TagBuilder::new().name(*name).description(Some(*description)).build());
+    let document = OpenApiBuilder::new().info(info).tags(Some(tags)).build();
 
     OpenApiRouter::with_openapi(document)
         .routes(routes!(collections::list))
@@ -109,6 +133,7 @@ pub fn openapi() -> OpenApi {
         let operations = [&mut item.get, &mut item.put, &mut item.post, &mut item.patch, &mut item.delete];
         for operation in operations.into_iter().flatten() {
             prefix_operation_id(operation);
+            add_examples(operation);
             if path.starts_with("/v1/") {
                 operation.responses.responses.insert("default".to_owned(), problem_response().into());
                 // The empty requirement makes the key optional, because a cluster may have no keys.
@@ -188,6 +213,21 @@ mod tests {
     #[test]
     fn problem_code_schema_matches_the_serialized_codes() {
         assert_eq!(schema("ProblemCode")["enum"], json!(ProblemCode::ALL));
+    }
+
+    #[test]
+    fn every_operation_has_a_section_and_every_body_has_an_example() {
+        let api = serde_json::to_value(openapi()).unwrap();
+        assert_eq!([&api["tags"][0]["name"], &api["tags"][1]["name"]], ["search", "entries"]);
+
+        let items = api["paths"].as_object().unwrap().values();
+        for operation in items.flat_map(|item| item.as_object().unwrap().values()) {
+            let id = &operation["operationId"];
+            assert!(TAGS.iter().any(|(name, _)| operation["tags"][0] == *name), "{id} has an unlisted tag");
+
+            let mut contents = operation["requestBody"]["content"].as_object().into_iter().flatten();
+            assert!(contents.all(|(_, content)| !content["example"].is_null()), "{id} needs an example body");
+        }
     }
 
     #[test]

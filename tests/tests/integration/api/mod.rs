@@ -11,6 +11,7 @@ mod mcp;
 pub(crate) mod metrics;
 mod nesting;
 mod openapi;
+mod openapi_examples;
 mod overload_and_shutdown;
 mod primary_key_lookup;
 mod response_fields;
