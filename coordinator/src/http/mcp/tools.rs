@@ -223,21 +223,10 @@ fn explain_missing_vector(api: &ApiClient<'_>, collection: &CollectionName, prob
 async fn search(api: &ApiClient<'_>, arguments: SearchArguments) -> ToolResult<SearchResult> {
     let SearchArguments { text, collection, namespace, prefix, k, offset, recency, filter, mode, vector } = arguments;
 
-    let settings = api.settings(&collection.0);
-    let has_keywords = text.is_some() && settings.as_ref().is_some_and(|settings| settings.text_index.is_some());
-    let has_vector = vector.is_some() || settings.as_ref().is_some_and(|settings| settings.embedder.is_some());
-    let best_mode = if has_keywords && has_vector {
-        SearchMode::Hybrid
-    } else if has_keywords {
-        SearchMode::Keyword
-    } else {
-        // If a vector search is impossible too, the API's error explains what is missing.
-        SearchMode::Vector
-    };
-
-    let mode = mode.unwrap_or(best_mode);
-    // A vector search takes only one query.
-    let text = text.filter(|_| mode != SearchMode::Vector || vector.is_none());
+    // Agents send a text along with its vector, but a vector search takes only one query.
+    let has_text_index = api.settings(&collection.0).is_some_and(|settings| settings.text_index.is_some());
+    let ranks_by_words = mode.map_or(has_text_index, |mode| mode != SearchMode::Vector);
+    let text = text.filter(|_| ranks_by_words || vector.is_none());
 
     let mut body = scope(&api.grant, namespace, prefix)?;
     body["mode"] = json!(mode);
