@@ -14,6 +14,7 @@ QUERY_FIELDS = {"vector": [1], "like": None}
 SCOPE_FIELDS = {"all": True, "namespaces": None, "prefix": None}
 OPERATORS = ["eq", "ne", "in", "not_in", "range", "exists", "any", "all", "prefix", "contains"]
 GROUP_BY = ["namespace", "metadata.a", "metadata.a.b"]
+TIME_FIELDS = ["created_at", "updated_at", "metadata.a"]
 FIELDS = ["metadata.a", "metadata.a.b", 'metadata.a[]."b.c"', "tags", "key", "value", "created_at", "updated_at"]
 
 
@@ -26,6 +27,8 @@ def map_body(context, body):
                 fix_search(search)
     if context.operation.path.endswith(("/list", "/count")) and isinstance(body, dict):
         keep_one(body, {"namespace": None, **SCOPE_FIELDS})
+    if context.operation.path.endswith("/count") and isinstance(body, dict):
+        fix_group_by(body, "limit")
     fix_conditions(body)
     return body
 
@@ -36,6 +39,13 @@ def keep_one(body, fields):
         del body[field]
     if not present:
         body.update({field: value for field, value in fields.items() if value})
+
+
+def fix_group_by(body, dependent_field):
+    if isinstance(body.get("group_by"), str):
+        body["group_by"] = GROUP_BY[len(body["group_by"]) % len(GROUP_BY)] + body["group_by"][8:]
+    else:
+        body.pop(dependent_field, None)
 
 
 def fix_search(search):
@@ -57,10 +67,10 @@ def fix_search(search):
         search.pop("fusion", None)
     if "namespaces" in search:
         search.pop("exclude", None)
-    if isinstance(search.get("group_by"), str):
-        search["group_by"] = GROUP_BY[len(search["group_by"]) % len(GROUP_BY)] + search["group_by"][8:]
-    else:
-        search.pop("group_size", None)
+    fix_group_by(search, "group_size")
+    recency = search.get("recency")
+    if isinstance(recency, dict) and isinstance(recency.get("field"), str):
+        recency["field"] = TIME_FIELDS[len(recency["field"]) % len(TIME_FIELDS)]
     # Most generated pairs would exceed the limit on offset + k.
     if isinstance(search.get("offset"), int) and isinstance(search.get("k"), int) and search["k"] > 500:
         del search["offset"]
