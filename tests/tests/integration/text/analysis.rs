@@ -18,7 +18,7 @@ const LANGUAGES: [&str; 2] = ["english", "simple"];
 const ACCENTED: &str = "accented";
 
 /// Keys and values.
-const VALUES: [(&str, &str); 17] = [
+const VALUES: [(&str, &str); 18] = [
     ("path", "bug in src/billing/invoice.py"),
     ("scattered", "send one invoice per advanced py course"),
     ("file", "see report.pdf"),
@@ -36,16 +36,21 @@ const VALUES: [(&str, &str); 17] = [
     ("moved", "we moved to New York last spring"),
     ("log", "2026-03-01T16:00:00Z timeout after 500ms in getUserById"),
     ("mail", "write an e-mail today"),
+    ("code", "open lib/search/planner.rs and set cluster.replicas for read/update, Vec<Widget>"),
 ];
 
 /// Queries and the sorted keys of their hits, in every language.
-const QUERIES: [(&str, &[&str]); 23] = [
+const QUERIES: [(&str, &[&str]); 27] = [
     ("invoice.py", &["path", "scattered"]),
     ("report", &["file"]),
     ("NullPointerException", &["class"]),
     ("django", &["skills"]),
     ("20417", &["ticket"]),
     ("printer", &["url"]),
+    ("planner.rs", &["code"]),
+    ("replicas", &["code"]),
+    ("update", &["code"]),
+    ("Widget", &["code"]),
     ("cafe", &["york", "zurich"]),
     ("zurich", &["zurich"]),
     ("José", &["jose"]),
