@@ -93,3 +93,44 @@ test("an explanation has the plan, and the result if it is executed", async () =
   assert.equal(explanation.answer?.hits[0]?.key, "a");
   assert.ok(explanation.shards[0]?.why);
 });
+
+test("the server chooses the mode, and a hybrid score is the sum of its parts", async () => {
+  assert.equal((await typed.search({ text: "tea", namespace })).mode, "keyword");
+
+  const { mode, hits } = await typed.search({ text: "green", vector: [1, 0, 0], namespace });
+  assert.equal(mode, "hybrid");
+  assert.equal(hits[0]?.score, 1);
+  assert.deepEqual(hits[0]?.scoreParts, { vector: 0.5, keyword: 0.5, recency: null });
+  assert.deepEqual(hits[0]?.updatedAt, (await typed.get(namespace, "a"))?.updatedAt);
+});
+
+test("recency prefers a newer entry", async () => {
+  const namespace = uniqueName();
+  await notes.upsert([
+    { namespace, key: "old", vector: [1, 0, 0], metadata: { seenAt: new Date("2020-01-01") } },
+    { namespace, key: "new", vector: [1, 0.1, 0], metadata: { seenAt: new Date("2021-01-01") } },
+  ]);
+
+  const recency = { field: "metadata.seenAt", halfLifeSeconds: 86_400 } as const;
+  const { hits } = await notes.search({ vector: [1, 0, 0], namespace, recency });
+  assert.deepEqual(keysOf(hits), ["new", "old"]);
+});
+
+test("a highlight's offsets are indexes of its string", async () => {
+  const namespace = uniqueName();
+  await notes.put(namespace, "a", { value: "😀 café 😀😀 trains leave", vector: null });
+
+  const { hits } = await notes.search({ text: "cafe train", namespace, include: ["highlight"] });
+  const { text, matches } = hits[0]!.highlight!;
+  assert.deepEqual(
+    matches.map(({ start, end }) => text.slice(start, end)),
+    ["café", "trains"],
+  );
+});
+
+test("entries are counted by a field", async () => {
+  assert.deepEqual(await typed.countBy("metadata.pageCount", { namespace, limit: 1 }), {
+    count: 3,
+    groups: [{ value: 2, count: 2 }],
+  });
+});
