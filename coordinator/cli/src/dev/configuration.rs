@@ -32,6 +32,7 @@ struct CoordinatorConfigFile {
 struct EmbedderSection {
     url: String,
     model: &'static str,
+    batch_size: u32,
 }
 
 #[derive(Debug, Serialize)]
@@ -142,7 +143,8 @@ fn coordinator_config(directory: &ClusterDirectory, topology: &Topology, coordin
     let mut embedders = BTreeMap::new();
     if let Some(port) = topology.embedder_port() {
         let url = format!("http://127.0.0.1:{port}/v1/embeddings");
-        embedders.insert(embedder::NAME, EmbedderSection { url, model: embedder::MODEL });
+        let section = EmbedderSection { url, model: embedder::MODEL, batch_size: embedder::BATCH_SIZE };
+        embedders.insert(embedder::NAME, section);
     }
 
     CoordinatorConfigFile {

@@ -17,6 +17,9 @@ pub(super) const NAME: &str = "minilm";
 pub(super) const MODEL: &str = "all-MiniLM-L6-v2";
 /// The number of dimensions of the model's vectors.
 pub(super) const DIMENSIONS: u32 = 384;
+/// The maximum number of texts in one call. The script embeds them one at a time, so a larger call
+/// is no faster, and exceeds its timeout on a busy machine.
+pub(super) const BATCH_SIZE: u32 = 4;
 
 const SCRIPT: &str = include_str!("server.py");
 const RESTART_DELAY: Duration = Duration::from_secs(3);
