@@ -23,13 +23,25 @@ from .inputs import (
     FilterLike,
     Name,
     NewEntry,
+    Recency,
     Scope,
     SearchOptions,
     TextIndex,
     Unset,
     Vector,
 )
-from .results import BatchResult, CollectionInfo, Entry, Explanation, Hit, SearchResult, WriteResult
+from .results import (
+    BatchResult,
+    CollectionInfo,
+    Entry,
+    Explanation,
+    GroupCount,
+    Highlight,
+    Hit,
+    ScoreParts,
+    SearchResult,
+    WriteResult,
+)
 
 __all__ = [
     "UNSET",
@@ -50,6 +62,8 @@ __all__ = [
     "Field",
     "Filter",
     "FilterLike",
+    "GroupCount",
+    "Highlight",
     "Hit",
     "InvalidRequestError",
     "Name",
@@ -58,7 +72,9 @@ __all__ = [
     "OutcomeUnknownError",
     "PreconditionError",
     "QuotaExceededError",
+    "Recency",
     "Scope",
+    "ScoreParts",
     "SearchOptions",
     "SearchResult",
     "ServerError",

@@ -14,7 +14,7 @@ from ._session import Operation, Page, PagedOperation, Session
 from ._values import to_name
 from .errors import error_from_problem
 from .inputs import Include, Name, NewEntry, ReadOptions, Scope, SearchOptions, Vector
-from .results import CollectionInfo, Entry, Explanation, SearchResult
+from .results import CollectionInfo, Entry, Explanation, GroupCount, SearchResult
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -74,11 +74,26 @@ class ReadOperations:
 
     def count(self, **scope: Unpack[Scope]) -> Operation[int]:
         """Counts the matching entries. Without namespaces, counts in the entire collection."""
+        if "group_by" in scope:
+            raise TypeError("count() returns one number: use count_by(field) for groups")
         check_names("count", scope, Scope)
 
         request = wire.encode_options(scope)
         body = yield from self._session.request("POST", self._path("entries", "count"), request)
         return int(body["count"])
+
+    def count_by(
+        self, field: str, *, limit: int | None = None, **scope: Unpack[Scope]
+    ) -> Operation[list[GroupCount]]:
+        """Returns a field's `limit` most common values, by default 20, with their counts.
+
+        `field` is `namespace`, `tags` or a metadata path. Each element of an array is a value.
+        """
+        check_names("count_by", scope, Scope)
+
+        request = wire.encode_options({**scope, "group_by": field, "limit": limit})
+        body = yield from self._session.request("POST", self._path("entries", "count"), request)
+        return [GroupCount(group["value"], group["count"]) for group in body["groups"]]
 
     def list_entries(
         self,
@@ -155,8 +170,8 @@ class ReadOperations:
     ) -> Operation[SearchResult]:
         """Searches by a text or a vector.
 
-        Name the scope with `namespace`, `namespaces`, `prefix` or `all_namespaces=True`. A text
-        needs the collection's embedder, unless `mode` is `"keyword"` or a `vector` is given too.
+        Name the scope with `namespace`, `namespaces`, `prefix` or `all_namespaces=True`. Without
+        `mode`, the server uses every ranking that the query and the collection allow.
         """
         request = wire.encode_search("search", query, options)
         body = yield from self._session.request("POST", self._path("search"), request)

@@ -105,6 +105,7 @@ class Collection(_Driver):
     get = _method(CollectionOperations.get)
     get_many = _method(CollectionOperations.get_many)
     count = _method(CollectionOperations.count)
+    count_by = _method(CollectionOperations.count_by)
     list_entries = _iterator(CollectionOperations.list_entries)
     list_namespaces = _iterator(CollectionOperations.list_namespaces)
     namespace_counts = _iterator(CollectionOperations.namespace_counts)

@@ -14,7 +14,7 @@ from ._values import to_json, to_name
 from .errors import EncodingError
 from .filters import Filter
 from .inputs import UNSET, SearchOptions
-from .results import CollectionInfo, Entry, Hit, SearchResult
+from .results import CollectionInfo, Entry, Highlight, Hit, ScoreParts, SearchResult
 
 T = TypeVar("T")
 
@@ -120,8 +120,12 @@ def decode_collection(body: Mapping[str, Any]) -> CollectionInfo:
 
 
 def decode_entry(body: Mapping[str, Any]) -> Entry:
+    return decode(Entry, body, **_decode_times(body))
+
+
+def _decode_times(body: Mapping[str, Any]) -> dict[str, datetime]:
     names = ("created_at", "updated_at", "expires_at")
-    return decode(Entry, body, **{name: _decode_time(body[name]) for name in names if body[name]})
+    return {name: _decode_time(body[name]) for name in names if body.get(name)}
 
 
 def _decode_time(text: str) -> datetime:
@@ -131,4 +135,15 @@ def _decode_time(text: str) -> datetime:
 
 
 def decode_search(body: Mapping[str, Any]) -> SearchResult:
-    return decode(SearchResult, body, hits=[decode(Hit, hit) for hit in body["hits"]])
+    return decode(SearchResult, body, hits=[_decode_hit(hit) for hit in body["hits"]])
+
+
+def _decode_hit(body: Mapping[str, Any]) -> Hit:
+    members: dict[str, object] = {**_decode_times(body)}
+    if parts := body.get("score_parts"):
+        members["score_parts"] = decode(ScoreParts, parts)
+    if highlight := body.get("highlight"):
+        matches = [(match["start"], match["end"]) for match in highlight["matches"]]
+        members["highlight"] = decode(Highlight, highlight, matches=matches)
+
+    return decode(Hit, body, **members)

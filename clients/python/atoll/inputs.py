@@ -29,6 +29,7 @@ Name = str | int | UUID | PurePath
 Vector = Sequence[float] | Array
 FilterLike = Filter | Mapping[str, Any]
 Include = Sequence[Literal["value", "metadata", "tags", "vector"]]
+HitInclude = Sequence[Literal["value", "metadata", "tags", "vector", "highlight"]]
 
 
 class TextIndex(TypedDict, total=False):
@@ -83,6 +84,14 @@ class Scope(ReadOptions, total=False):
     filter: FilterLike | None
 
 
+class Recency(TypedDict, total=False):
+    """A preference for recent entries. `field` is `updated_at`, `created_at` or a metadata path."""
+
+    field: str
+    half_life_seconds: float
+    weight: float
+
+
 class SearchOptions(Scope, total=False):
     """A search. `like` is a stored entry's namespace and key. `None` selects the default."""
 
@@ -92,13 +101,14 @@ class SearchOptions(Scope, total=False):
     mode: Literal["vector", "keyword", "hybrid"] | None
     match: Literal["any", "all"] | None
     fusion: Mapping[str, Any] | None
+    recency: Recency | None
     exclude: Sequence[Name] | None
     k: int | None
     offset: int | None
     min_score: float | None
     group_by: str | None
     group_size: int | None
-    include: Include | None
+    include: HitInclude | None
     profile: Literal["auto", "accuracy", "balanced", "speed"] | None
     target_recall: float | None
     ef: int | None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from .errors import AtollError
 
@@ -51,8 +51,31 @@ class Entry:
 
 
 @dataclass(frozen=True)
+class Highlight:
+    """An excerpt of a hit's `field`. `matches` has each matching word's slice of `text`."""
+
+    field: str
+    text: str
+    matches: list[tuple[int, int]]
+    truncated_start: bool
+    truncated_end: bool
+
+
+@dataclass(frozen=True)
+class ScoreParts:
+    """The terms that add up to a hit's score. A term that did not contribute is `None`."""
+
+    vector: float | None
+    keyword: float | None
+    recency: float | None
+
+
+@dataclass(frozen=True)
 class Hit:
-    """A search hit. A higher `score` is better. Keyword-only hits have no `distance`."""
+    """A search hit. A higher `score` is better. Keyword-only hits have no `distance`.
+
+    `score_parts` is set in a hybrid search and with `recency`, and `highlight` if it is included.
+    """
 
     namespace: str
     key: str
@@ -63,6 +86,10 @@ class Hit:
     tags: list[str] | None
     vector: list[float] | None = field(repr=False)
     version: int
+    created_at: datetime
+    updated_at: datetime
+    score_parts: ScoreParts | None
+    highlight: Highlight | None
 
 
 @dataclass(frozen=True)
@@ -70,6 +97,7 @@ class SearchResult:
     """A search's hits, best first. Iterate over it or index it like a list."""
 
     hits: list[Hit]
+    mode: Literal["vector", "keyword", "hybrid"]
     complete: bool
     short_reason: Literal["fewer_matches", "min_score", "deadline"] | None
     cache: Literal["hit", "miss", "bypass"]
@@ -86,6 +114,13 @@ class SearchResult:
 
     def __getitem__(self, index: int) -> Hit:
         return self.hits[index]
+
+
+class GroupCount(NamedTuple):
+    """A field's value, and the number of entries that have it."""
+
+    value: str | float | bool
+    entries: int
 
 
 @dataclass(frozen=True)

@@ -168,7 +168,7 @@ def test_each_kind_of_search_returns_its_hits(notes: Collection, namespace: str)
     explanation = notes.explain(query, namespace=namespace, analyze=True)
     assert explanation.shards and explanation.answer and explanation.answer[0].key == "n0"
     with pytest.raises(atoll.InvalidRequestError, match="embedder"):
-        notes.search("tea", namespace=namespace)
+        notes.search("tea", mode="vector", namespace=namespace)
     with pytest.raises(atoll.InvalidRequestError):
         notes.search_batch([{"vector": query}, {"vector": [1]}], namespace=namespace)
 

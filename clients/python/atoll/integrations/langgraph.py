@@ -203,7 +203,7 @@ class AtollStore(BaseStore):
         hits = self.collection.search(
             vector, prefix=prefix, filter=matches, k=k, group_by="metadata.item", include=[]
         )
-        # A hit has no timestamps, and may be one of the item's other entries.
+        # A hit has no expiry time, and may be one of the item's other entries.
         scores = {(hit.namespace, hit.key.partition("#")[0] + "#0000"): hit.score for hit in hits}
         entries = {
             (namespace, entry.key): entry

@@ -267,3 +267,17 @@ def test_ids_and_metadata_take_ordinary_values(collection: atoll.Collection) -> 
 
     [found] = store.similarity_search("bus", filter=metadata)
     assert (found.id, found.metadata) == ("0", {"source": "a.md", "due": "2031-01-02"})
+
+
+def test_score_threshold_applies_to_fused_scores(store: AtollVectorStore) -> None:
+    options = {"mode": "hybrid", "score_threshold": 0.6}
+    retriever = store.as_retriever(search_type="similarity_score_threshold", search_kwargs=options)
+    assert sorted(ids(retriever.invoke("tea"))) == ["a", "c"]
+
+
+def test_store_without_embedding_uses_the_servers_mode(
+    atoll_client: atoll.Client, collection_name: str
+) -> None:
+    collection = atoll_client.create_collection(collection_name, text_index=True)
+    store = AtollVectorStore.from_texts(["tea", "train"], ids=["a", "b"], collection=collection)
+    assert ids(store.similarity_search("trains")) == "b"
