@@ -11,7 +11,7 @@ from .._reads import chunks
 from .._values import to_json
 from ..filters import Field, Filter
 
-MAX_VALUES_PER_LIST = 1000
+MAX_VALUES_PER_LIST = 10_000
 
 # A function such as `operator.lt`.
 Comparison = Callable[[Any, Any], Any]

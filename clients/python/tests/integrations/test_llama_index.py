@@ -174,7 +174,7 @@ def test_contains_matches_only_entire_elements(store: AtollVectorStore) -> None:
 
 def test_long_list_of_strings_needs_a_list_in_every_node(store: AtollVectorStore) -> None:
     store.add([node("a", groups=["g7"]), node("b", groups=["x"]), node("c", groups=[]), node("d")])
-    mine = where("groups", "any", [f"g{n}" for n in range(1500)])
+    mine = where("groups", "any", [f"g{n}" for n in range(10_500)])
     assert ids(store.get_nodes(filters=mine)) == "a"
     store.add([node("e", groups="g7")])
     with pytest.raises(ValueError, match="store it as a list"):
