@@ -134,7 +134,6 @@ expect "patch a value" 1 "$(api PATCH facts/namespaces/home/entries/note \
     <<<'{"value":"Jupiter is the largest planet that orbits the Sun."}' | jq '.written // .')"
 expect_answer vector "a gas giant in the solar system" note
 
-api PUT narrow --fail --output /dev/null <<<'{"dimensions":3,"embedder":"ollama"}'
-expect "wrong dimensions fail" embedder-failed "$(api PUT narrow/namespaces/n/entries/k <<<'{"value":"a lynx"}' |
+expect "wrong dimensions are rejected" validation-failed "$(api PUT narrow <<<'{"dimensions":3,"embedder":"ollama"}' |
     jq --raw-output .code)"
-expect "a failed write stores nothing" 0 "$(api POST narrow/entries/count <<<'{}' | jq .count)"
+expect "the embedder sets the dimensions" 384 "$(api PUT wide <<<'{"embedder":"ollama"}' | jq .dimensions)"

@@ -2,10 +2,11 @@
 
 use super::{ConfigError, read_secret};
 use atoll_common::{ClientConfig, TrustRoots, client_config};
-use http::{HeaderValue, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use schemars::JsonSchema;
 use secrecy::{ExposeSecret, SecretString};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 const DEFAULT_DOCUMENT_CONCURRENCY: usize = 4;
@@ -20,9 +21,16 @@ pub struct EmbedderSettings {
     pub url: String,
     /// Name of the model, which is sent with each call.
     pub model: String,
-    /// File that contains the API key, which is sent as a bearer token.
+    /// File that contains the API key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_key_file: Option<PathBuf>,
+    /// Header whose whole value is the API key, such as `api-key`. By default, the key is a bearer
+    /// token in `Authorization`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_key_header: Option<String>,
+    /// Further headers to send with each call. Their values are not treated as secrets.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: BTreeMap<String, String>,
     /// CA certificates for verifying an `https` URL. Defaults to the system's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
@@ -73,6 +81,10 @@ impl EmbedderSettings {
         if self.ca_file.is_some() && url.scheme_str() != Some("https") {
             return invalid("ca_file", "requires an https:// URL");
         }
+        if self.api_key_header.is_some() && self.api_key_file.is_none() {
+            return invalid("api_key_header", "requires api_key_file");
+        }
+        self.request_headers(name, None)?;
         if self.model.is_empty() {
             return invalid("model", "must not be empty");
         }
@@ -107,7 +119,7 @@ impl EmbedderSettings {
         Ok(url)
     }
 
-    /// Reads the API key, if one is configured. The key is valid in an HTTP header.
+    /// Reads the API key, if one is configured.
     pub(crate) fn api_key(&self, name: &str) -> Result<Option<SecretString>, ConfigError> {
         let Some(file) = &self.api_key_file else { return Ok(None) };
 
@@ -116,6 +128,35 @@ impl EmbedderSettings {
             return Err(invalid_setting(name, "api_key_file", "must contain only the key, on one line"));
         }
         Ok(Some(key))
+    }
+
+    /// Returns the headers of each call, including the one for `api_key`.
+    pub(crate) fn request_headers(&self, name: &str, api_key: Option<&SecretString>) -> Result<HeaderMap, ConfigError> {
+        let parse_name = |key: &str, text: &str| {
+            HeaderName::try_from(text)
+                .map_err(|_| invalid_setting(name, key, &format!("has the invalid name {text:?}")))
+        };
+        let parse_value = |key: &str, text: &str| {
+            HeaderValue::from_str(text).map_err(|_| invalid_setting(name, key, "must have values of one line"))
+        };
+
+        let mut headers = HeaderMap::new();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        for (header, value) in &self.headers {
+            headers.insert(parse_name("headers", header)?, parse_value("headers", value)?);
+        }
+
+        let (key_header, scheme) = match &self.api_key_header {
+            Some(header) => (parse_name("api_key_header", header)?, ""),
+            None => (header::AUTHORIZATION, "Bearer "),
+        };
+        if let Some(key) = api_key {
+            let mut value = parse_value("api_key_file", &format!("{scheme}{}", key.expose_secret()))?;
+            value.set_sensitive(true);
+            headers.insert(key_header, value);
+        }
+
+        Ok(headers)
     }
 
     /// Reads the CA certificates for an `https` URL.

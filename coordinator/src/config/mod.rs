@@ -391,6 +391,11 @@ impl Config {
             is_insecure: !self.server.listen.ip().is_loopback() && !self.requires_api_keys(),
             replicas: Some(self.cluster.replicas).filter(|replicas| *replicas != default_replicas()),
             shards: Some(self.cluster.shards).filter(|shards| *shards != default_shards()),
+            embedder_models: self
+                .embedders
+                .iter()
+                .map(|(name, section)| (name.clone(), section.model.clone()))
+                .collect(),
         }
     }
 

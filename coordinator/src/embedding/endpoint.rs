@@ -20,6 +20,8 @@ const MAX_MESSAGE_CHARS: usize = 300;
 pub(super) struct Endpoint {
     client: ExternalClient,
     url: Uri,
+    headers: HeaderMap,
+    /// For removal from error messages.
     api_key: Option<SecretString>,
     model: String,
     dimensions: Option<u32>,
@@ -51,11 +53,13 @@ impl Endpoint {
     pub(super) fn load(name: &str, settings: &EmbedderSettings) -> Result<Self, ConfigError> {
         let url = settings.parse_url(name)?;
         let tls = if url.scheme_str() == Some("https") { Some(settings.tls_config(name)?) } else { None };
+        let api_key = settings.api_key(name)?;
 
         Ok(Self {
             client: ExternalClient::new(url.host().unwrap_or_default(), tls),
             url,
-            api_key: settings.api_key(name)?,
+            headers: settings.request_headers(name, api_key.as_ref())?,
+            api_key,
             model: settings.model.clone(),
             dimensions: settings.dimensions,
         })
@@ -67,11 +71,9 @@ impl Endpoint {
         let body = EmbeddingsRequest { model: &self.model, input, dimensions: self.dimensions };
         let body = serde_json::to_vec(&body).expect("strings and numbers serialize to JSON");
 
-        let mut request = Request::post(self.url.clone()).header(header::CONTENT_TYPE, "application/json");
-        if let Some(key) = &self.api_key {
-            request = request.header(header::AUTHORIZATION, format!("Bearer {}", key.expose_secret()));
-        }
-        let request = request.body(body.into()).expect("`load` has validated the URL and the API key");
+        let request = Request::post(self.url.clone()).body(body.into());
+        let mut request = request.expect("`load` has validated the URL");
+        *request.headers_mut() = self.headers.clone();
 
         let response = self.client.send(request).await.map_err(|error| EmbedError::Connection(error.into()))?;
         let (head, body) = response.into_parts();
@@ -104,7 +106,7 @@ impl Endpoint {
     /// Returns the abbreviated message of an error response, without the API key.
     fn error_message(&self, body: &[u8]) -> String {
         let json: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
-        let mut message = match json["error"]["message"].as_str() {
+        let mut message = match json["error"]["message"].as_str().or(json["error"].as_str()) {
             Some(message) => message.to_owned(),
             None => String::from_utf8_lossy(body).into_owned(),
         };

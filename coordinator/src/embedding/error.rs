@@ -11,6 +11,9 @@ pub(super) enum EmbedError {
     /// The collection names an embedder that this coordinator's configuration lacks.
     #[error("the embedder is not configured")]
     NotConfigured,
+    /// The embedder's configuration names another model than the one of the collection's vectors.
+    #[error("the embedder's model is {configured}, but the collection's is {recorded}")]
+    ModelMismatch { configured: String, recorded: String },
     #[error("the connection failed")]
     Connection(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The endpoint is overloaded, rate-limited or failing.
@@ -38,10 +41,37 @@ impl EmbedError {
             Self::Connection(_) => Some(Duration::ZERO),
             Self::Unavailable { retry_after, .. } => Some(*retry_after),
             Self::NotConfigured
+            | Self::ModelMismatch { .. }
             | Self::Timeout
             | Self::DeadlineExceeded
             | Self::Misconfigured { .. }
             | Self::InputRejected { .. }
+            | Self::InvalidResponse(_) => None,
+        }
+    }
+
+    /// Returns whether the endpoint may recover without a change of the configuration.
+    pub(super) fn is_temporary(&self) -> bool {
+        self.min_retry_delay().is_some() || matches!(self, Self::Timeout | Self::DeadlineExceeded)
+    }
+
+    pub(super) fn is_rate_limit(&self) -> bool {
+        matches!(self, Self::Unavailable { status: StatusCode::TOO_MANY_REQUESTS, .. })
+    }
+
+    /// Returns the endpoint's message if a text or the call's size may have caused the failure. Some
+    /// servers, such as llama.cpp, report a text that is too long with status 500.
+    pub(super) fn input_fault(&self) -> Option<&str> {
+        match self {
+            Self::InputRejected { message }
+            | Self::Unavailable { status: StatusCode::INTERNAL_SERVER_ERROR, message, .. } => Some(message),
+            Self::NotConfigured
+            | Self::ModelMismatch { .. }
+            | Self::Connection(_)
+            | Self::Unavailable { .. }
+            | Self::Timeout
+            | Self::DeadlineExceeded
+            | Self::Misconfigured { .. }
             | Self::InvalidResponse(_) => None,
         }
     }
@@ -51,7 +81,7 @@ impl EmbedError {
         match self {
             Self::NotConfigured | Self::Connection(_) | Self::Unavailable { .. } => "unavailable",
             Self::Timeout | Self::DeadlineExceeded => "timeout",
-            Self::Misconfigured { .. } | Self::InvalidResponse(_) => "failed",
+            Self::ModelMismatch { .. } | Self::Misconfigured { .. } | Self::InvalidResponse(_) => "failed",
             Self::InputRejected { .. } => "rejected",
         }
     }
@@ -64,6 +94,13 @@ impl EmbedError {
             Self::NotConfigured => (
                 ProblemCode::EmbedderUnavailable,
                 format!("is not configured on this coordinator; add [embedders.{name}] to every coordinator"),
+            ),
+            Self::ModelMismatch { configured, recorded } => (
+                ProblemCode::EmbedderFailed,
+                format!(
+                    "uses the model {configured} on this coordinator, but the collection's vectors are from \
+                     {recorded}; see `atoll doctor`"
+                ),
             ),
             Self::Connection(_) => (ProblemCode::EmbedderUnavailable, format!("is unreachable; retry, or {SEE_LOG}")),
             Self::Unavailable { status, .. } => {

@@ -104,6 +104,11 @@ impl NdjsonSender {
         self.lines.closed().await;
     }
 
+    /// Returns true if the client has disconnected.
+    pub(super) fn is_closed(&self) -> bool {
+        self.lines.is_closed()
+    }
+
     /// Sends a line, or drops it if the buffer is full.
     pub(super) fn try_send(&self, value: &impl Serialize) {
         let _ = self.lines.try_send(encode_line(value));

@@ -150,7 +150,7 @@ pub(crate) fn validate(
         requested_fields: sorted_unique(&request.include),
         group_by,
         group_size: request.group_size.unwrap_or(1),
-        read_policy: ReadPolicy { allows_partial: request.partial.allow, ..read_policy },
+        read_policy: ReadPolicy { allows_partial: request.partial.allows_missing_shards(), ..read_policy },
         partial: request.partial,
         cache: if is_cacheable { request.cache } else { CachePolicy::Bypass },
         explain: request.explain,

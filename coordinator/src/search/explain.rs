@@ -1,5 +1,6 @@
 //! Explains a search: each shard's plan and run, the phases, PostgreSQL's plans, and warnings.
 
+use super::embed::{PreparedQuery, SearchDeadline};
 use super::execute::{self, ExecutionResult, RowRef, SearchContext, SearchPlan, SearchQuery, ShardBatch, ShardSearch};
 use super::{Searcher, finish, queries, rescore};
 use crate::routing::error::RequestError;
@@ -40,7 +41,7 @@ impl Searcher {
         request: &ExplainRequest,
         session: &SessionToken,
         grant: &NamespaceGrant,
-        deadline: Instant,
+        deadline: SearchDeadline,
     ) -> Result<ExplainResponse, RequestError> {
         let started = Instant::now();
         let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
@@ -51,10 +52,11 @@ impl Searcher {
 
         let mut search = search_request::validate(&request.search, &scope)?;
         search.explain = request.analyze;
-        let search = &search;
 
         let reader = &ReplicaReader::new(&self.replicas, search.read_policy, scope.routing.version, session.clone());
-        let vector = self.query_vector(&scope, search, reader, deadline).await?;
+        let PreparedQuery { vector, deadline, embedding } =
+            self.prepare_query(&scope, &mut search, reader, started, deadline).await?;
+        let search = &search;
         let (query, second_query) = queries(search, vector.as_ref());
 
         let attempt = |scope: CollectionScope| async move {
@@ -73,7 +75,13 @@ impl Searcher {
             Ok::<_, RequestError>(ExplainResponse { plan, catalog_version: scope.routing.version, explanation, answer })
         };
 
-        read_in_one_layout(&self.routing_watch, &scope, deadline, attempt).await
+        let mut explained = read_in_one_layout(&self.routing_watch, &scope, deadline, attempt).await?;
+        embedding.add_to_explanation(&mut explained.explanation);
+        if let Some(answer) = &mut explained.answer {
+            embedding.add_to_response(answer);
+        }
+
+        Ok(explained)
     }
 }
 

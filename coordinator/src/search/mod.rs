@@ -4,6 +4,7 @@
 //! `rescore` fuses two rankings and applies `recency`, `finish` derives the returned fields, and
 //! `samples` estimates filter selectivity for the planner. See `docs/explanation/search.md`.
 
+mod embed;
 mod execute;
 mod explain;
 mod finish;
@@ -13,6 +14,7 @@ mod sample_cache;
 mod samples;
 mod statistics;
 
+pub use embed::SearchDeadline;
 pub use statistics::PlannerStatistics;
 
 use crate::agents::AgentClient;
@@ -34,6 +36,7 @@ use atoll_postgres::sql::knn::SearchScope;
 use atoll_proto::api::search::{SearchRequest, SearchResponse};
 use atoll_proto::api::text::SearchMode;
 use atoll_proto::{CollectionName, Vector};
+use embed::PreparedQuery;
 use execute::{SearchContext, SearchQuery};
 use samples::TableSamples;
 use std::sync::Arc;
@@ -114,13 +117,14 @@ impl Searcher {
         request: &SearchRequest,
         session: &SessionToken,
         grant: &NamespaceGrant,
-        deadline: Instant,
+        deadline: SearchDeadline,
     ) -> Result<SearchOutput, RequestError> {
         let started = Instant::now();
         let scope = CollectionScope::resolve(&self.routing_watch, collection, grant)?;
-        let search = search_request::validate(request, &scope)?;
+        let mut search = search_request::validate(request, &scope)?;
         let reader = ReplicaReader::new(&self.replicas, search.read_policy, scope.routing.version, session.clone());
-        let vector = self.query_vector(&scope, &search, &reader, deadline).await?;
+        let PreparedQuery { vector, deadline, embedding } =
+            self.prepare_query(&scope, &mut search, &reader, started, deadline).await?;
 
         // The embedder's latency does not depend on imports, so the timer starts after it.
         let _timer = self.import_throttle.time_search(deadline);
@@ -137,7 +141,8 @@ impl Searcher {
                 Box::pin(execute::search_with_restart(&context)).await?.response
             };
 
-            let response = finish::finish(&context, response).await?;
+            let mut response = finish::finish(&context, response).await?;
+            embedding.add_to_response(&mut response);
             return Ok(SearchOutput { response, executed: None });
         };
 
@@ -163,7 +168,9 @@ impl Searcher {
             self.cache.insert(entry, &outcome.response, outcome.expires_at);
         }
 
-        let response = finish::finish(&context, outcome.response).await?;
+        let mut response = finish::finish(&context, outcome.response).await?;
+        embedding.add_to_response(&mut response);
+
         let executed = vector.map(|vector| ExecutedSearch { scope, search, vector });
         Ok(SearchOutput { response, executed })
     }

@@ -147,7 +147,17 @@ fn nonce_of(request: &IdempotentRequest) -> u64 {
 fn new_entry(namespace: &Namespace, key: EntryKey, body: EntryBody) -> NewEntry {
     let EntryBody { value, vector, metadata, tags, ttl_seconds } = body;
 
-    NewEntry { namespace: namespace.clone(), key, value, vector, metadata, tags, ttl_seconds, created_at: None }
+    NewEntry {
+        namespace: namespace.clone(),
+        key,
+        value,
+        vector,
+        metadata,
+        tags,
+        ttl_seconds,
+        created_at: None,
+        vector_model: None,
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 use super::backpressure::throttle_batch;
 use super::capacity::have_committed;
 use super::combine::PendingWrite;
-use super::embed::VectorSlot;
 use super::memory::entry_bytes;
 use super::parts::{Part, PartResult, WriteItems};
 use super::validate::EntryFields;
@@ -36,7 +35,7 @@ impl Writer {
     pub async fn write_batch(
         &self,
         collection: &CollectionName,
-        mut batch: WriteBatchRequest,
+        batch: WriteBatchRequest,
         options: &mut WriteOptions,
     ) -> Result<WriteResponse, RequestError> {
         let started = Instant::now();
@@ -46,9 +45,6 @@ impl Writer {
 
         let _memory = Reservation::new(batch_bytes(&batch, &scope))?;
         memory::offload_remaining_steps().await;
-
-        let slots = batch.entries.iter_mut().map(vector_slot).collect();
-        self.fill_request_vectors(&mut scope, slots, options).await?;
 
         let rule = match batch.mode {
             WriteMode::Upsert => WriteRule::Upsert,
@@ -67,7 +63,10 @@ impl Writer {
             let reached_limit = self.capacity.reached_limit(&scope, &entry.namespace);
             WriteRow { reached_limit, ..to_write_row(entry) }
         };
-        let rows: Arc<[WriteRow]> = batch.entries.into_iter().map(to_row).collect();
+        let mut rows: Vec<WriteRow> = batch.entries.into_iter().map(to_row).collect();
+
+        self.fill_request_vectors(&mut scope, &ids, &mut rows, |i| format!("/entries/{i}/value"), options).await?;
+        let rows: Arc<[WriteRow]> = rows.into();
 
         let copies = self.references.begin_write(&mut scope, options.deadline).await?;
         let parts = self.write_rows(&scope, &ids, &rows, rule, options).await?;
@@ -129,7 +128,7 @@ impl Writer {
 }
 
 pub(super) fn to_write_row(entry: NewEntry) -> WriteRow {
-    let NewEntry { namespace, key, value, vector, metadata, tags, ttl_seconds, created_at: _ } = entry;
+    let NewEntry { namespace, key, value, vector, metadata, tags, ttl_seconds, created_at: _, vector_model: _ } = entry;
     WriteRow {
         namespace: namespace.into(),
         key: key.into(),
@@ -137,15 +136,12 @@ pub(super) fn to_write_row(entry: NewEntry) -> WriteRow {
         metadata,
         tags,
         vector,
+        embedding_digest: None,
         ttl_seconds,
         created_at: None,
         restored: None,
         reached_limit: None,
     }
-}
-
-fn vector_slot(entry: &mut NewEntry) -> VectorSlot<'_> {
-    VectorSlot { value: entry.value.as_deref(), vector: &mut entry.vector }
 }
 
 /// Returns the memory that writing a batch takes in addition to its body.
@@ -177,9 +173,11 @@ pub(super) fn validate_batch(batch: &WriteBatchRequest, scope: &CollectionScope)
         validate::check_names(&entry.namespace, &entry.key, &pointer, &mut errors);
         validate::check_fields(&fields, &scope.collection.settings, &pointer, &mut errors);
 
-        if entry.created_at.is_some() {
-            let detail = "only an import accepts created_at".to_owned();
-            errors.push(FieldError { pointer: format!("{pointer}/created_at"), detail });
+        for (field, value) in [("created_at", &entry.created_at), ("vector_model", &entry.vector_model)] {
+            if value.is_some() {
+                let detail = format!("only an import accepts {field}");
+                errors.push(FieldError { pointer: format!("{pointer}/{field}"), detail });
+            }
         }
         if let Some(first) = first_indexes.insert((entry.namespace.as_str(), entry.key.as_str()), i) {
             let detail = format!("duplicates the namespace and key of /entries/{first}");

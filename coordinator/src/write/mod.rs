@@ -60,19 +60,21 @@ mod validate;
 
 use crate::agents::{AgentClient, AgentStatusCache};
 use crate::consistency::FreshnessTracker;
-use crate::embedding::Embedders;
+use crate::embedding::{DEFAULT_EMBEDDING_TIMEOUT, EmbedLimit, Embedders};
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::FailoverWaiter;
 use crate::routing::scope::{CollectionScope, RoutingWatch};
 use crate::routing::shard_latency::ShardLatency;
 use atoll_fairness::SharedQuota;
 use atoll_postgres::pool::{TCP_USER_TIMEOUT, WorkerPools};
+use atoll_postgres::sql::write::WriteRow;
 use atoll_proto::CollectionName;
-use atoll_proto::types::limits;
+use atoll_proto::api::entry::EntryId;
+use atoll_proto::api::problem::{FieldError, ProblemCode};
 use atoll_raft::CatalogNode;
 use capacity::{CapacityChecker, have_committed};
 use combine::WriteCombiner;
-use embed::{VectorSlot, fill_vectors};
+use embed::{RejectedText, RowEmbedder};
 pub use import::{ImportFormat, ImportState, Importer, check_import_line};
 pub use options::{WriteOptions, WriteSession};
 use parts::WriteItems;
@@ -83,9 +85,6 @@ pub(crate) use single::merge_patch;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Time allowed for embedding the texts of a request that has no `X-Timeout-Ms`.
-const DEFAULT_EMBEDDING_TIMEOUT: Duration = Duration::from_millis(limits::MAX_DEADLINE_MS);
 
 /// Returns an upper bound on how long a write with an unknown outcome may still take effect, given
 /// the longest request timeout. The write can sit in a socket buffer first, and then run for its
@@ -102,7 +101,7 @@ pub fn max_write_lifetime(max_timeout: Duration) -> Duration {
 /// Executes batches, single-entry writes, updates and deletes.
 pub struct Writer {
     routing_watch: RoutingWatch,
-    embedders: Arc<Embedders>,
+    embedder: RowEmbedder,
     agents: AgentClient,
     capacity: CapacityChecker,
     references: ReferenceWriter,
@@ -135,7 +134,9 @@ impl Writer {
         let shards =
             ShardWriter::new(routing_watch.clone(), workers, status_cache, freshness, failover, wait_permits, latency);
 
-        Self { routing_watch, embedders, agents, capacity, references, shards, combiner: WriteCombiner::default() }
+        let embedder = RowEmbedder { embedders, shards: shards.clone() };
+
+        Self { routing_watch, embedder, agents, capacity, references, shards, combiner: WriteCombiner::default() }
     }
 
     /// Returns the writer of reference collections, which also repairs and compares their copies.
@@ -148,12 +149,16 @@ impl Writer {
         CollectionScope::resolve(&self.routing_watch, collection, &options.grant)?.with_durability(options.durability)
     }
 
-    /// Calls [`fill_vectors`] for a request with a deadline. Embedding can take much longer
+    /// Calls [`RowEmbedder::fill_vectors`] for a request with a deadline. Embedding can take much longer
     /// than a write, so its duration is added to a deadline that the client did not set.
+    ///
+    /// A rejected text fails the request. `value_pointer` returns the JSON pointer of a row's value.
     async fn fill_request_vectors(
         &self,
         scope: &mut CollectionScope,
-        slots: Vec<VectorSlot<'_>>,
+        ids: &[EntryId],
+        rows: &mut [WriteRow],
+        value_pointer: fn(usize) -> String,
         options: &mut WriteOptions,
     ) -> Result<(), RequestError> {
         if scope.collection.settings.embedder.is_none() {
@@ -162,7 +167,16 @@ impl Writer {
 
         let started = Instant::now();
         let deadline = if options.has_client_deadline { options.deadline } else { started + DEFAULT_EMBEDDING_TIMEOUT };
-        fill_vectors(&self.embedders, scope, slots, Some(deadline)).await?;
+        let rejected = Box::pin(self.embedder.fill_vectors(scope, ids, rows, EmbedLimit::Deadline(deadline))).await?;
+        if !rejected.is_empty() {
+            let to_error = |RejectedText { row_index, problem }| FieldError {
+                pointer: value_pointer(row_index),
+                detail: problem.detail,
+            };
+            let errors = rejected.into_iter().map(to_error).collect();
+            return Err(RequestError::NoEntriesWritten { code: ProblemCode::TextRejected, errors });
+        }
+
         if !options.has_client_deadline {
             options.deadline += started.elapsed();
         }

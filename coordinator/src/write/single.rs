@@ -1,7 +1,6 @@
 //! Single-entry writes: put, patch and delete, each with an optional HTTP precondition.
 
 use super::combine::PendingWrite;
-use super::embed::VectorSlot;
 use super::memory::entry_bytes;
 use super::parts::WriteItems;
 use super::validate::EntryFields;
@@ -64,7 +63,7 @@ impl Writer {
         options: &mut WriteOptions,
     ) -> Result<(WriteStatus, ETag), RequestError> {
         let mut scope = self.authorized_scope(collection, id, options)?;
-        let EntryBody { value, mut vector, metadata, tags, ttl_seconds } = body;
+        let EntryBody { value, vector, metadata, tags, ttl_seconds } = body;
 
         let mut errors = Vec::new();
         let fields = EntryFields {
@@ -84,21 +83,21 @@ impl Writer {
         let bytes = entry_bytes(value.as_deref(), Some(&metadata), &tags, &scope.collection.settings);
         let _memory = Reservation::new(bytes)?;
 
-        let slot = VectorSlot { value: value.as_deref(), vector: &mut vector };
-        self.fill_request_vectors(&mut scope, vec![slot], options).await?;
-
-        let row = WriteRow {
+        let mut row = WriteRow {
             namespace: id.namespace.to_string(),
             key: id.key.to_string(),
             value,
             metadata,
             tags,
             vector,
+            embedding_digest: None,
             ttl_seconds,
             created_at: None,
             restored: None,
             reached_limit: self.capacity.reached_limit(&scope, &id.namespace),
         };
+        self.fill_entry_vector(&mut scope, id, &mut row, options).await?;
+
         let rule = match precondition {
             Precondition::None => WriteRule::Upsert,
             Precondition::IfMatch(etag) => WriteRule::IfMatch(etag),
@@ -170,14 +169,18 @@ impl Writer {
         let _memory = Reservation::new(entry_bytes(value, patch.metadata.as_ref(), tags, settings))?;
 
         // A patch that leaves the value alone also keeps the vector.
-        if patch.value.is_some() {
-            let slot = VectorSlot { value, vector: &mut patch.vector };
-            self.fill_request_vectors(&mut scope, vec![slot], options).await?;
+        let mut embedding_digest = None;
+        if patch.value.is_some() && settings.embedder.is_some() {
+            let mut row = build_patched_row(id, StoredFields::default(), &patch);
+            self.fill_entry_vector(&mut scope, id, &mut row, options).await?;
+
+            patch.vector = row.vector;
+            embedding_digest = row.embedding_digest;
         }
 
         let options = &*options;
         let apply_patch = &|stored: StoredFields| {
-            let row = build_patched_row(id, stored, &patch);
+            let row = WriteRow { embedding_digest, ..build_patched_row(id, stored, &patch) };
             check_patched_row(&row, &patch, settings).map(|()| row)
         };
         let write = |target: ShardTarget, units: Arc<[Unit]>| async move {
@@ -228,6 +231,17 @@ impl Writer {
             DeleteOutcome::Missing => Err(RequestError::EntryNotFound),
             DeleteOutcome::EtagMismatch(version) => Err(RequestError::VersionMismatch { current: Some(version) }),
         }
+    }
+
+    async fn fill_entry_vector(
+        &self,
+        scope: &mut CollectionScope,
+        id: &EntryId,
+        row: &mut WriteRow,
+        options: &mut WriteOptions,
+    ) -> Result<(), RequestError> {
+        self.fill_request_vectors(scope, slice::from_ref(id), slice::from_mut(row), |_| "/value".to_owned(), options)
+            .await
     }
 
     fn authorized_scope(
@@ -283,6 +297,7 @@ fn build_patched_row(id: &EntryId, stored: StoredFields, patch: &EntryPatch) -> 
         metadata,
         tags: patch.tags.clone().unwrap_or(tags),
         vector: patch.vector.clone(),
+        embedding_digest: None,
         ttl_seconds: patch.ttl_seconds.unwrap_or(ttl_seconds),
         created_at: None,
         restored: None,

@@ -8,6 +8,8 @@ use crate::types::schedule::{CronSchedule, ScheduleError};
 use crate::{CollectionName, Metric, VectorType};
 use serde::{Deserialize, Serialize};
 
+const MAX_MODEL_BYTES: usize = 512;
+
 /// The way a collection's entries are distributed over the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -123,9 +125,14 @@ pub struct CollectionSettings {
     #[serde(default)]
     pub text_index: Option<TextIndexSettings>,
     /// The name of an `[embedders.NAME]` section in the coordinators' configuration. The embedder
-    /// computes the vectors of entries and searches that only have text. Requires `dimensions`.
+    /// computes the vectors of entries and searches that only have text. If `dimensions` is omitted, it
+    /// is the size of the embedder's vectors.
     #[serde(default)]
     pub embedder: Option<String>,
+    /// The model of the stored vectors. An embedder sets it, and it remains if it is omitted. A change
+    /// requires `?force=true`, because it does not recompute the vectors.
+    #[serde(default)]
+    pub model: Option<String>,
     /// Entries expire this many seconds after their last write. Null disables expiry.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
@@ -167,8 +174,11 @@ pub enum CollectionSettingsError {
     #[error("ttl_seconds must be at least 1")]
     ZeroTtl,
     /// A collection without vectors has nothing to embed.
-    #[error("an embedder requires dimensions; set them to the size of its model's vectors")]
+    #[error("an embedder requires dimensions; to give this collection vectors, run `atoll collection reembed`")]
     EmbedderWithoutDimensions,
+    /// The model's name is empty, too long or not printable.
+    #[error("model must have 1 to {MAX_MODEL_BYTES} bytes, and no control characters")]
+    Model,
     /// The text index's list of fields is invalid.
     #[error("{0}")]
     TextFields(String),
@@ -183,6 +193,7 @@ impl CollectionSettingsError {
             Self::ReindexSchedule(_) => "/index/reindex_schedule",
             Self::ZeroTtl => "/ttl_seconds",
             Self::EmbedderWithoutDimensions => "/embedder",
+            Self::Model => "/model",
             Self::TextFields(_) => "/text_index/fields",
         }
     }
@@ -201,6 +212,7 @@ impl CollectionSettings {
             index: _,
             text_index: _,
             embedder: _,
+            model: _,
             ttl_seconds: _,
             namespace_quota: _,
         } = self;
@@ -244,6 +256,7 @@ impl CollectionSettings {
             index: IndexSettings::default(),
             text_index: None,
             embedder: None,
+            model: None,
             ttl_seconds: None,
             namespace_quota: None,
         }
@@ -277,6 +290,11 @@ impl CollectionSettings {
         }
         if self.embedder.is_some() && self.dimensions.is_none() {
             return Err(CollectionSettingsError::EmbedderWithoutDimensions);
+        }
+        if let Some(model) = &self.model
+            && (!(1..=MAX_MODEL_BYTES).contains(&model.len()) || model.contains(char::is_control))
+        {
+            return Err(CollectionSettingsError::Model);
         }
 
         if let Some(text_index) = &self.text_index {

@@ -70,6 +70,10 @@ pub struct NewEntry {
     /// The entry's creation time (RFC 3339). Only an import accepts it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_at: Option<String>,
+    /// The model that computed `vector`, as an export states it. If the collection has another
+    /// model, the entry's text is embedded again. Only an import accepts it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vector_model: Option<String>,
 }
 
 /// An entry without its ID: the body of `PUT …/entries/{key}`, or an entry to append.
@@ -511,6 +515,9 @@ pub struct ImportProgress {
     pub written: u64,
     /// The number of input lines rejected so far.
     pub failed: u64,
+    /// The seconds until the import retries an embedder that is rate-limited or unavailable. Null if
+    /// it is not waiting.
+    pub waiting_seconds: Option<u64>,
     /// The first 20 rejected lines at most. Null except on the last line.
     pub first_failures: Option<Vec<ImportFailure>>,
     /// A session token for read-your-writes consistency. A request that sends it in

@@ -180,6 +180,8 @@ pub struct PhaseExplain {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum SearchPhase {
+    /// The collection's embedder computes the query vector, or the coordinator has it cached.
+    Embed,
     /// The coordinator chooses each shard's strategy.
     Plan,
     /// A keyword search counts the documents that contain its terms.
@@ -196,6 +198,7 @@ impl SearchPhase {
     /// Returns the name used in JSON and in metric labels.
     pub fn as_str(self) -> &'static str {
         match self {
+            Self::Embed => "embed",
             Self::Plan => "plan",
             Self::Statistics => "statistics",
             Self::Candidates => "candidates",

@@ -78,6 +78,8 @@ pub enum FindingCode {
     OpenAccess,
     /// A setting that applies only to a new cluster differs from the existing cluster.
     SettingIgnored,
+    /// A coordinator lacks a collection's embedder, or has it with another model than that of the vectors.
+    EmbedderMismatch,
     /// A standby is not in sync, so it cannot be promoted.
     StandbyNotInSync,
     /// A worker's data directory was restored from an older snapshot or backup.

@@ -228,6 +228,11 @@ pub struct PartialResultPolicy {
 }
 
 impl PartialResultPolicy {
+    /// Returns whether a result may lack a shard.
+    pub fn allows_missing_shards(self) -> bool {
+        self.allow && self.min_coverage.is_none_or(|coverage| coverage < 1.0)
+    }
+
     /// Returns whether a result from `ok` out of `total` shards is acceptable.
     pub fn accepts(self, ok: usize, total: usize) -> bool {
         if ok == total {
@@ -247,8 +252,12 @@ pub struct SearchResponse {
     pub mode: SearchMode,
     /// The hits, best first. Ties are ordered by namespace, then by key.
     pub hits: Vec<Hit>,
-    /// False if a shard is missing, or ran out of time and returned an approximate result.
+    /// False if a shard is missing, or ran out of time and returned an approximate result. Also false
+    /// with an `embedder_error`.
     pub complete: bool,
+    /// The embedder's failure, if a hybrid search that allows a partial result has returned only its
+    /// keyword ranking. Null otherwise.
+    pub embedder_error: Option<String>,
     /// The reason why there are fewer than `k` hits. Null if there are `k`.
     pub short_reason: Option<ShortReason>,
     /// The shards that responded and failed.

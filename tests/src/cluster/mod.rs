@@ -283,6 +283,11 @@ impl Cluster {
         self.spawned.clear();
     }
 
+    /// Sets an environment variable for the members that start from now on.
+    pub fn set_env(&mut self, name: &'static str, value: &str) {
+        self.options.environment.push((name, value.to_owned()));
+    }
+
     /// Restarts a member such as `coordinator-2` or `w1` with the configuration that `atoll dev`
     /// wrote, and returns its PID.
     pub fn start_member(&mut self, name: &str) -> u32 {

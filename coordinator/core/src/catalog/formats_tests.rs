@@ -174,6 +174,7 @@ fn build_sample_log() -> LogBuilder {
             reindex_schedule: Some("0 3 * * 0".to_owned()),
         },
         ttl_seconds: Some(60),
+        model: None,
         namespace_quota: None,
     };
     let collection =

@@ -8,6 +8,7 @@ mod api_key;
 mod apply;
 mod backup;
 mod command;
+pub mod embedding;
 mod events;
 mod layout;
 mod losses;

@@ -1,9 +1,9 @@
 //! Findings about how a cluster is deployed: data with a single copy, replicas that can fail together,
-//! open access, and settings without effect.
+//! open access, settings without effect, and embedders that do not fit their collections.
 //!
 //! The first two skip workers on loopback addresses, which belong to a cluster on one machine.
 
-use crate::catalog::{Catalog, Group, Worker};
+use crate::catalog::{Catalog, Collection, Group, Worker};
 use atoll_proto::api::admin::WorkerMode;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +17,8 @@ pub struct DeploymentSettings {
     pub replicas: Option<u32>,
     /// `cluster.shards`, or `None` if it has its default value.
     pub shards: Option<u32>,
+    /// The model of each configured embedder, by the embedder's name.
+    pub embedder_models: BTreeMap<String, String>,
 }
 
 /// Returns the findings about the deployment. They depend only on the catalog and the settings.
@@ -25,6 +27,8 @@ pub fn deployment_findings(catalog: &Catalog, settings: &DeploymentSettings) -> 
     if settings.is_insecure && catalog.cluster.is_some() && catalog.keys.is_empty() {
         findings.push(open_access_finding());
     }
+
+    findings.extend(catalog.collections.values().filter_map(|collection| embedder_finding(collection, settings)));
 
     let owners: BTreeSet<_> = catalog.placements.values().map(|placement| placement.group).collect();
     let groups = owners.iter().map(|id| &catalog.groups[id]).filter(|group| !is_on_loopback(catalog.primary(group)));
@@ -68,6 +72,32 @@ pub fn ignored_setting_findings(catalog: &Catalog, settings: &DeploymentSettings
     }
 
     findings
+}
+
+/// Reports a collection whose embedder this coordinator lacks, or has with another model.
+fn embedder_finding(collection: &Collection, settings: &DeploymentSettings) -> Option<Finding> {
+    let name = &collection.name;
+    let embedder = collection.settings.embedder.as_ref()?;
+
+    let (cause, action) = match (settings.embedder_models.get(embedder), &collection.settings.model) {
+        (None, _) => (
+            format!("its embedder {embedder} is not configured"),
+            format!("add [embedders.{embedder}] to this coordinator's configuration, and restart it"),
+        ),
+        (Some(configured), Some(recorded)) if configured != recorded => (
+            format!("its vectors are from the model {recorded}, but embedder {embedder} uses {configured}"),
+            format!("restore the embedder's `model`, or run `atoll collection reembed {name} --embedder {embedder}`"),
+        ),
+        (Some(_), _) => return None,
+    };
+
+    Some(Finding {
+        severity: Severity::Error,
+        code: FindingCode::EmbedderMismatch,
+        subject: format!("collection {name}"),
+        detail: format!("this coordinator cannot embed text for collection {name}: {cause}"),
+        action,
+    })
 }
 
 fn open_access_finding() -> Finding {
@@ -198,7 +228,7 @@ mod tests {
     #[test]
     fn setting_is_reported_only_if_the_cluster_differs() {
         let catalog = cluster("127.0.0.1", &[("a", "1")]);
-        let settings = |replicas, shards| DeploymentSettings { is_insecure: false, replicas, shards };
+        let settings = |replicas, shards| DeploymentSettings { replicas, shards, ..DeploymentSettings::default() };
 
         assert_eq!(codes(&catalog, &settings(None, Some(4))), []);
         assert_eq!(codes(&catalog, &settings(Some(3), Some(8))), [FindingCode::SettingIgnored; 2]);

@@ -52,7 +52,8 @@ fn create_staging_sql(table: &ShardTable) -> String {
     format!(
         "create temp table {} (place int8, namespace text collate \"C\", key text collate \"C\", value text, \
          metadata jsonb, tags text[], ttl_seconds int8, \
-         version int8, created_at timestamptz, updated_at timestamptz, expires_at timestamptz{embedding}) \
+         version int8, created_at timestamptz, updated_at timestamptz, expires_at timestamptz, \
+         embedding_digest int8{embedding}) \
          on commit drop",
         staging_table(table)
     )
@@ -70,12 +71,12 @@ async fn copy_in(session: &WorkerSession, table: &ShardTable, rows: &[&WriteRow]
     let embedding = if table.has_vectors() { ", embedding" } else { "" };
     let copy = format!(
         "copy {} (place, namespace, key, value, metadata, tags, ttl_seconds, \
-         version, created_at, updated_at, expires_at{embedding}) from stdin (format binary)",
+         version, created_at, updated_at, expires_at, embedding_digest{embedding}) from stdin (format binary)",
         staging_table(table)
     );
 
     let mut types = vec![Type::INT8, Type::TEXT, Type::TEXT, Type::TEXT, Type::JSONB, Type::TEXT_ARRAY];
-    types.extend([Type::INT8, Type::INT8, Type::TIMESTAMPTZ, Type::TIMESTAMPTZ, Type::TIMESTAMPTZ]);
+    types.extend([Type::INT8, Type::INT8, Type::TIMESTAMPTZ, Type::TIMESTAMPTZ, Type::TIMESTAMPTZ, Type::INT8]);
     if table.has_vectors() {
         let probe = session.prepare_cached(&format!("select null::{}", table.vector_type())).await?;
         types.push(probe.columns()[0].type_().clone());
@@ -97,7 +98,7 @@ async fn copy_in(session: &WorkerSession, table: &ShardTable, rows: &[&WriteRow]
 
         let mut values: Vec<&(dyn ToSql + Sync)> =
             vec![&ordinal, &row.namespace, &row.key, &row.value, &metadata, &row.tags, &ttl_seconds];
-        values.extend([&version as &(dyn ToSql + Sync), &created_at, &updated_at, &expires_at]);
+        values.extend([&version as &(dyn ToSql + Sync), &created_at, &updated_at, &expires_at, &row.embedding_digest]);
         if table.has_vectors() {
             values.push(&embedding);
         }
@@ -152,8 +153,9 @@ const TIME_COLUMNS: &str = "coalesce(created_at, now()) as created_at, \
 /// table first. The merge is a CTE because the main statement's table would be locked before it.
 fn merge_statement(table: &ShardTable, extra_columns: &str, merge: impl Fn(&ShardTable, &str) -> String) -> String {
     let embedding = if table.has_vectors() { ", embedding" } else { "" };
+    let digest = write::if_digests(table, ", embedding_digest");
     let rows = format!(
-        "(select distinct on (namespace, key) namespace, key, value, metadata, tags{embedding}, ttl_seconds, \
+        "(select distinct on (namespace, key) namespace, key, value, metadata, tags{embedding}{digest}, ttl_seconds, \
          {extra_columns} from {} where exists (select from noted) \
          order by namespace, key, place desc) as last",
         staging_table(table)

@@ -6,6 +6,7 @@
 pub mod combined_write;
 pub mod copy;
 pub mod delete;
+pub mod embedding;
 pub mod export;
 mod filter;
 pub mod idempotency;

@@ -25,7 +25,7 @@ const TEXT_COPIES: usize = 4;
 const PARSED_COPIES: usize = 2;
 
 /// The stored fields of an entry that a patch can read. The vector is not loaded.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct StoredFields {
     pub value: Option<String>,
     pub metadata: Metadata,

@@ -65,6 +65,11 @@ impl ShardTable {
         self.settings.dimensions.is_some()
     }
 
+    /// Returns true if writes maintain the column `embedding_digest`. Only an embedder has a use for it.
+    pub(crate) fn has_digests(&self) -> bool {
+        self.has_vectors() && self.settings.embedder.is_some()
+    }
+
     /// Returns the SQL type of the `embedding` column.
     pub fn vector_type(&self) -> &'static str {
         match self.settings.vector_type {

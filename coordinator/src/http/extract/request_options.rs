@@ -5,6 +5,7 @@ use crate::auth::ApiCaller;
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
 use crate::read::ReadOptions;
+use crate::search::SearchDeadline;
 use crate::telemetry::{Operation, RequestTimer};
 use crate::write::{Precondition, WriteOptions, WriteSession};
 use atoll_core::consistency::SessionToken;
@@ -102,6 +103,10 @@ impl RequestOptions {
     /// Returns the options for a part of the request that starts now, and gets the whole default deadline.
     pub(crate) fn for_next_part(&self, app: &AppState) -> Self {
         Self { deadline: self.deadline_or(default_timeout(app)), ..self.clone() }
+    }
+
+    pub(crate) fn search_deadline(&self) -> SearchDeadline {
+        SearchDeadline { at: self.deadline, is_default: self.client_deadline.is_none() }
     }
 
     pub(crate) fn into_read_options(self) -> ReadOptions {

@@ -83,9 +83,9 @@ pub(crate) fn reject_ignored_input(method: &Method, route: &str, request: &Reque
         return Err(Problem::invalid("", detail).into());
     }
 
-    // A delete by filter has a query parameter, and rejects all others itself.
-    let forbids_query =
-        !method.is_safe() && route.starts_with("/v1/collections/") && !route.ends_with("/entries/delete");
+    // A delete by filter and a change of settings have a query parameter, and reject all others themselves.
+    let has_parameter = route.ends_with("/entries/delete") || (route.ends_with("/{c}") && method != Method::DELETE);
+    let forbids_query = !method.is_safe() && route.starts_with("/v1/collections/") && !has_parameter;
     if forbids_query && request.uri().query().is_some_and(|query| !query.is_empty()) {
         let detail = "this endpoint does not accept a query string; encode a ? in a name as %3F";
         return Err(Problem::invalid("", detail).into());

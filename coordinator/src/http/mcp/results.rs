@@ -55,6 +55,9 @@ pub(super) struct SearchResult {
     pub(super) memories: Vec<Memory>,
     /// False if the search ran out of time, so that better matches may be missing.
     complete: bool,
+    /// If present, the memories were matched only by their words and not by meaning, for this reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) embedder_error: Option<String>,
     /// Says what was left out of this result, and how to get it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) note: Option<String>,

@@ -240,9 +240,13 @@ async fn search(api: &ApiClient<'_>, arguments: SearchArguments) -> ToolResult<S
     // MCP clients carry no session token, so a cached response could miss a memory that they
     // stored through another coordinator.
     body["cache"] = json!("bypass");
+    if mode.is_none() {
+        // The keyword ranking is enough if the embedder fails, but every shard must still respond.
+        body["partial"] = json!({ "allow": true, "min_coverage": 1 });
+    }
 
     let mut result: SearchResult = api.post(&collection.0, "search", without_nulls(body)).await?;
-    let removed = fit_memories(&mut result.memories, CONTENT_CHARS);
+    let removed = fit_memories(&mut result.memories, CONTENT_CHARS.saturating_sub(json_chars(&result.embedder_error)));
     let next_offset = offset.unwrap_or(0) as usize + result.memories.len();
     result.note = describe_omissions(&result.memories, removed, &format!("Search again with offset {next_offset}."));
 

@@ -119,7 +119,7 @@ pub(super) async fn read_batch<T, F: Future<Output = Result<ReadOutput<T>, Shard
 fn batch_deadline(context: &SearchContext<'_>, batch: &ShardBatch) -> Instant {
     let now = Instant::now();
     let remaining = context.deadline.saturating_duration_since(now);
-    let allows_partial = context.search.partial.allow;
+    let allows_partial = context.search.partial.allows_missing_shards();
 
     if allows_partial && batch.shards.len() > 1 {
         // This leaves time to read the tables one by one if one of them is locked.

@@ -86,6 +86,7 @@ pub(super) fn respond(
         mode: search.mode,
         hits,
         complete,
+        embedder_error: None,
         short_reason,
         coverage: SearchCoverage { shards: ShardCoverage { total, ok: total - failed, failed }, failures },
         plan: summarize(plan),

@@ -30,6 +30,8 @@ pub(super) struct ImportBatch {
     pub(super) rows: Vec<WriteRow>,
     /// The ID of each row.
     pub(super) entry_ids: Vec<EntryId>,
+    /// The input line of each row.
+    pub(super) line_numbers: Vec<u64>,
     /// The hashes of the rows' entry IDs. Batches that share an ID never commit concurrently.
     pub(super) ids: IdHashes,
     /// The size of the batch's NDJSON lines.

@@ -8,7 +8,7 @@ use super::ImportState;
 use crate::routing::error::RequestError;
 use atoll_fairness::ImportThrottle;
 use atoll_fairness::memory::Reservation;
-use atoll_proto::api::entry::NewEntry;
+use atoll_proto::api::entry::{ImportFailure, NewEntry};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::HashSet;
@@ -35,9 +35,16 @@ struct FinishedBatch {
     result: Result<CommitOutcome, RequestError>,
 }
 
-/// The number of committed rows, and the result of the rest of the batch: writing to its other
-/// shards, or propagating a reference collection's rows. The rows count as written in any case.
-pub(super) type CommitOutcome = (u64, Result<(), RequestError>);
+/// The result of a batch that was at least partly processed.
+#[derive(Default)]
+pub(super) struct CommitOutcome {
+    /// The number of committed rows. They count as written even if there is an `error`.
+    pub(super) written: u64,
+    /// The lines whose texts the embedder rejected.
+    pub(super) rejected: Vec<ImportFailure>,
+    /// A failure to write to the batch's other shards, or to propagate a reference collection's rows.
+    pub(super) error: Option<RequestError>,
+}
 
 /// The hashes of a batch's entry IDs. A collision only makes a batch wait unnecessarily.
 #[derive(Debug, Default)]
@@ -104,10 +111,14 @@ impl<'a, P: FnMut(&ImportState)> CommitPipeline<'a, P> {
             "only batches in flight hold IDs and memory"
         );
 
-        let (rows, rest) = result?;
-        self.state.written += rows;
+        let CommitOutcome { written, rejected, error } = result?;
+        self.state.written += written;
+        for ImportFailure { line, problem } in rejected {
+            self.state.record_failure(line, problem);
+        }
+
         (self.on_progress)(self.state);
-        rest
+        error.map_or(Ok(()), Err)
     }
 
     /// Waits for all batches, even after a failure, so that every committed row is counted. Returns
@@ -138,6 +149,10 @@ mod tests {
     use tokio::sync::oneshot;
     use tokio::time::{Instant, advance};
 
+    fn committed(written: u64) -> CommitOutcome {
+        CommitOutcome { written, ..CommitOutcome::default() }
+    }
+
     fn entry(key: &str) -> NewEntry {
         serde_json::from_value(json!({"namespace": "n", "key": key})).unwrap()
     }
@@ -167,7 +182,7 @@ mod tests {
             let mut ids = IdHashes::default();
             keys.iter().for_each(|key| pipeline.add_entry_id(&mut ids, &entry(key)));
             let (finish, finished) = oneshot::channel::<u64>();
-            (ids, finish, async move { Ok((finished.await.unwrap(), Ok(()))) })
+            (ids, finish, async move { Ok(committed(finished.await.unwrap())) })
         };
         let (ids, finish_first, first) = batch(&pipeline, ["a", "b"]);
         assert_eq!(
@@ -206,11 +221,13 @@ mod tests {
             .await
             .unwrap();
         pipeline
-            .submit(IdHashes::default(), Reservation::default(), async { Ok((finished.await.unwrap(), Ok(()))) })
+            .submit(IdHashes::default(), Reservation::default(), async { Ok(committed(finished.await.unwrap())) })
             .await
             .unwrap();
         pipeline
-            .submit(IdHashes::default(), Reservation::default(), async { Ok((2, Err(RequestError::DeadlineExceeded))) })
+            .submit(IdHashes::default(), Reservation::default(), async {
+                Ok(CommitOutcome { error: Some(RequestError::DeadlineExceeded), ..committed(2) })
+            })
             .await
             .unwrap();
         let mut draining = Box::pin(pipeline.drain(Ok(())));

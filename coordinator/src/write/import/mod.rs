@@ -1,9 +1,10 @@
 //! Streaming NDJSON import in bounded memory.
 //!
-//! Invalid or unauthorized lines, and those for a full namespace, are counted and skipped. Valid rows
-//! are buffered per shard, and each full batch is written with `COPY` while reading continues. When
-//! too many batches are in flight or memory is scarce, reading pauses, which applies backpressure to
-//! the client. A batch stays in flight until the shard's index has its rows, for up to 10 s.
+//! Invalid or unauthorized lines, those for a full namespace, and those whose text the embedder
+//! rejects, are counted and skipped. Valid rows are buffered per shard, and each full batch is written
+//! with `COPY` while reading continues. When too many batches are in flight or memory is scarce, reading
+//! pauses, which applies backpressure to the client. A batch stays in flight until the shard's index
+//! has its rows, for up to 10 s.
 //!
 //! Only confirmed rows count as written, and they need not be a prefix of the input. An interrupted
 //! import can be resent in full, which overwrites later writes to its entries.
@@ -21,7 +22,7 @@ pub use parse::check_import_line;
 
 use super::backpressure::throttle_import;
 use super::capacity::CapacityChecker;
-use super::embed::{VectorSlot, fill_vectors};
+use super::embed::{RejectedText, RowEmbedder};
 use super::json_size::estimate_parsed_bytes;
 use super::memory::vector_bytes;
 use super::options::ShardWriteOptions;
@@ -30,7 +31,7 @@ use super::reference::ReferenceWriter;
 use super::shard::ShardWriter;
 use super::{WriteSession, Writer, merge_errors};
 use crate::agents::AgentClient;
-use crate::embedding::Embedders;
+use crate::embedding::{EmbedLimit, EmbedderWait};
 use crate::routing::error::RequestError;
 use crate::routing::failover_retry::WaitPermit;
 use crate::routing::json_input;
@@ -90,12 +91,32 @@ pub struct ImportState {
     pub session: SessionToken,
 }
 
+impl ImportState {
+    /// Counts a rejected line. The embedder's rejections arrive out of order.
+    fn record_failure(&mut self, line: u64, problem: Problem) {
+        self.failed += 1;
+
+        let position = self.first_failures.partition_point(|failure| failure.line < line);
+        self.first_failures.insert(position, ImportFailure { line, problem });
+        self.first_failures.truncate(MAX_REPORTED_FAILURES);
+    }
+}
+
+/// The state that all batches of one import share.
+#[derive(Clone, Copy)]
+struct ImportContext<'a> {
+    /// The collection as it was when the import started.
+    scope: &'a CollectionScope,
+    session: &'a WriteSession,
+    embedder_wait: &'a EmbedderWait,
+}
+
 /// Executes imports, and restores of backups.
 pub struct Importer {
     /// Limits the number of batches in flight.
     throttle: Arc<ImportThrottle>,
     routing_watch: RoutingWatch,
-    embedders: Arc<Embedders>,
+    embedder: RowEmbedder,
     agents: AgentClient,
     capacity: CapacityChecker,
     references: ReferenceWriter,
@@ -108,7 +129,7 @@ impl Importer {
         Self {
             throttle,
             routing_watch: writer.routing_watch.clone(),
-            embedders: writer.embedders.clone(),
+            embedder: writer.embedder.clone(),
             agents: writer.agents.clone(),
             capacity: writer.capacity.clone(),
             references: writer.references.clone(),
@@ -117,6 +138,7 @@ impl Importer {
     }
 
     /// Imports lines until the stream ends, and calls `on_progress` after each committed batch.
+    /// `embedder_wait` shows when the import is waiting for its embedder.
     ///
     /// An error other than an invalid line ends the import. The returned state then reports what
     /// was committed.
@@ -126,12 +148,14 @@ impl Importer {
         session: SessionToken,
         format: ImportFormat,
         body: impl Stream<Item = Result<Bytes, E>> + Send,
+        embedder_wait: &EmbedderWait,
         mut on_progress: impl FnMut(&ImportState) + Send,
     ) -> (ImportState, Result<(), RequestError>) {
         let mut state = ImportState::default();
         let session = WriteSession::new(session);
 
-        let result = self.import_lines(scope, &session, format, body, &mut state, &mut on_progress).await;
+        let context = ImportContext { scope, session: &session, embedder_wait };
+        let result = self.import_lines(context, format, body, &mut state, &mut on_progress).await;
 
         state.session = session.token();
         (state, result)
@@ -139,27 +163,26 @@ impl Importer {
 
     async fn import_lines<E: std::error::Error + Send + Sync + 'static>(
         &self,
-        scope: &CollectionScope,
-        session: &WriteSession,
+        context: ImportContext<'_>,
         format: ImportFormat,
         body: impl Stream<Item = Result<Bytes, E>> + Send,
         state: &mut ImportState,
         on_progress: &mut (impl FnMut(&ImportState) + Send),
     ) -> Result<(), RequestError> {
         let mut pipeline = CommitPipeline::new(&self.throttle, state, on_progress);
-        let read = self.read_lines(scope, session, format, body, &mut pipeline).await;
+        let read = self.read_lines(context, format, body, &mut pipeline).await;
         pipeline.drain(read).await
     }
 
     /// Reads lines until the stream ends, and submits each batch when it is full.
     async fn read_lines<'a, E: std::error::Error + Send + Sync + 'static>(
         &'a self,
-        scope: &'a CollectionScope,
-        session: &'a WriteSession,
+        context: ImportContext<'a>,
         format: ImportFormat,
         body: impl Stream<Item = Result<Bytes, E>> + Send,
         pipeline: &mut CommitPipeline<'a, impl FnMut(&ImportState) + Send>,
     ) -> Result<(), RequestError> {
+        let scope = context.scope;
         let settings = &scope.collection.settings;
         let embedding_bytes = if settings.embedder.is_some() { vector_bytes(settings) } else { 0 };
 
@@ -201,7 +224,7 @@ impl Importer {
 
                 let InputLine::Complete(line) = line else {
                     let detail = format!("the line is longer than {MAX_IMPORT_LINE_BYTES} bytes");
-                    record_failure(pipeline.state, line_number, Problem::invalid("", detail));
+                    pipeline.state.record_failure(line_number, Problem::invalid("", detail));
                     continue;
                 };
                 let line = json_input::strip_bom(&line);
@@ -212,12 +235,11 @@ impl Importer {
                 let memory_bytes = estimate_parsed_bytes(line) + embedding_bytes;
                 if memory_bytes > MAX_BUFFERED_BYTES {
                     let detail = "the line has too many values";
-                    record_failure(pipeline.state, line_number, Problem::invalid("", detail));
+                    pipeline.state.record_failure(line_number, Problem::invalid("", detail));
                     continue;
                 }
 
-                let line_memory =
-                    self.wait_for_memory(scope, session, memory_bytes, &mut open_batches, pipeline).await?;
+                let line_memory = self.wait_for_memory(context, memory_bytes, &mut open_batches, pipeline).await?;
                 bytes_since_yield += memory_bytes;
                 if bytes_since_yield >= LARGE_REQUEST_BYTES {
                     bytes_since_yield = 0;
@@ -229,7 +251,7 @@ impl Importer {
                 let parsed = match parsed.and_then(|parsed| self.check_line_quota(&latest, parsed)) {
                     Ok(parsed) => parsed,
                     Err(problem) => {
-                        record_failure(pipeline.state, line_number, *problem);
+                        pipeline.state.record_failure(line_number, *problem);
                         continue;
                     }
                 };
@@ -237,17 +259,18 @@ impl Importer {
                 let shard = scope.route(&parsed.entry.namespace, parsed.entry.key.as_str())?.shard;
                 let batch = open_batches.by_shard.entry(shard).or_default();
                 pipeline.add_entry_id(&mut batch.ids, &parsed.entry);
+                batch.line_numbers.push(line_number);
                 batch.push(settings, parsed, line, line_memory);
                 open_batches.memory_bytes += memory_bytes;
 
                 if let Some(batch) = open_batches.take_due(shard) {
-                    self.submit_batch(scope, session, batch, pipeline).await?;
+                    self.submit_batch(context, batch, pipeline).await?;
                 }
             }
         }
 
         for batch in open_batches.by_shard.into_values() {
-            self.submit_batch(scope, session, batch, pipeline).await?;
+            self.submit_batch(context, batch, pipeline).await?;
         }
 
         Ok(())
@@ -256,8 +279,7 @@ impl Importer {
     /// Reserves the memory for one line. While there is none, commits batches to release theirs.
     async fn wait_for_memory<'a>(
         &'a self,
-        scope: &'a CollectionScope,
-        session: &'a WriteSession,
+        context: ImportContext<'a>,
         line_bytes: usize,
         open_batches: &mut OpenBatches,
         pipeline: &mut CommitPipeline<'a, impl FnMut(&ImportState) + Send>,
@@ -271,7 +293,7 @@ impl Importer {
             while pipeline.has_free_slot()
                 && let Some(batch) = open_batches.take_largest()
             {
-                self.submit_batch(scope, session, batch, pipeline).await?;
+                self.submit_batch(context, batch, pipeline).await?;
             }
 
             debug_assert!(pipeline.in_flight_bytes() > 0, "the wait ends only if a batch is in flight");
@@ -291,38 +313,56 @@ impl Importer {
     /// Starts to commit a batch, which holds its memory until it has finished.
     async fn submit_batch<'a>(
         &'a self,
-        scope: &'a CollectionScope,
-        session: &'a WriteSession,
+        context: ImportContext<'a>,
         batch: ImportBatch,
         pipeline: &mut CommitPipeline<'a, impl FnMut(&ImportState) + Send>,
     ) -> Result<(), RequestError> {
-        let ImportBatch { rows, entry_ids, ids, memory, .. } = batch;
-        let commit = Box::pin(self.commit_batch(scope, session, entry_ids, rows));
+        let ImportBatch { rows, entry_ids, line_numbers, ids, memory, .. } = batch;
+        let commit = Box::pin(self.commit_batch(context, line_numbers, entry_ids, rows));
         pipeline.submit(ids, memory, commit).await
     }
 
-    /// Embeds the rows that omit their vector, and writes the batch.
+    /// Embeds the rows that omit their vector, and writes all rows but those whose text is rejected.
+    async fn commit_batch(
+        &self,
+        context: ImportContext<'_>,
+        line_numbers: Vec<u64>,
+        mut ids: Vec<EntryId>,
+        mut rows: Vec<WriteRow>,
+    ) -> Result<CommitOutcome, RequestError> {
+        let omits_vectors = rows.iter().any(|row| row.vector.is_none());
+        let limit = EmbedLimit::Bulk(context.embedder_wait);
+        let rejected_texts = self.embedder.fill_vectors(context.scope, &ids, &mut rows, limit).await?;
+
+        let mut rejected = Vec::new();
+        for RejectedText { row_index, problem } in rejected_texts.into_iter().rev() {
+            ids.remove(row_index);
+            rows.remove(row_index);
+            rejected.push(ImportFailure { line: line_numbers[row_index], problem });
+        }
+
+        let outcome = self.write_batch(context, &ids, &rows, omits_vectors).await?;
+        Ok(CommitOutcome { rejected, ..outcome })
+    }
+
+    /// Writes rows whose vectors are complete. `omits_vectors` is true if the input omitted some.
     ///
     /// A reference collection has a full copy in every group. Its batch is written to the
     /// authoritative copy under the collection's writer lock, and then propagated to the other
     /// copies.
-    async fn commit_batch(
+    async fn write_batch(
         &self,
-        scope: &CollectionScope,
-        session: &WriteSession,
-        ids: Vec<EntryId>,
-        mut rows: Vec<WriteRow>,
+        ImportContext { scope: original, session, .. }: ImportContext<'_>,
+        ids: &[EntryId],
+        rows: &[WriteRow],
+        omits_vectors: bool,
     ) -> Result<CommitOutcome, RequestError> {
-        debug_assert_eq!(ids.len(), rows.len(), "each row has an ID");
-
-        let omits_vectors = rows.iter().any(|row| row.vector.is_none());
-        let slots = rows.iter_mut().map(|row| VectorSlot { value: row.value.as_deref(), vector: &mut row.vector });
-        let slots = slots.collect();
-        fill_vectors(&self.embedders, scope, slots, None).await?;
+        if rows.is_empty() {
+            return Ok(CommitOutcome::default());
+        }
 
         // The import may have outlived its routing snapshot and the collection's settings.
         // `refresh` also fails if the collection was dropped or recreated.
-        let original = scope;
         let scope = &mut original.refresh(&self.routing_watch)?;
         if omits_vectors && scope.collection.settings.embedder != original.collection.settings.embedder {
             return Err(RequestError::invalid("", "the collection's embedder has changed; run the import again"));
@@ -333,8 +373,7 @@ impl Importer {
         // Check that the collection still exists, because the wait for the lock may have been long.
         original.refresh(&self.routing_watch)?;
 
-        let router = self.shards.route(scope, WriteItems::Entries(&ids))?;
-        let rows = rows.as_slice();
+        let router = self.shards.route(scope, WriteItems::Entries(ids))?;
         let parts = router.run(|part: Part| self.copy_part(original, session, part, rows)).await?;
 
         let part_count = parts.len();
@@ -347,12 +386,13 @@ impl Importer {
             }
         }
 
-        match (merge_errors(errors, part_count), copies) {
-            (Some(error), _) if written == 0 => Err(error),
-            (Some(error), _) => Ok((written, Err(error))),
-            (None, Some(copies)) => Ok((written, copies.propagate(&ids, Instant::now() + BATCH_TIMEOUT).await)),
-            (None, None) => Ok((written, Ok(()))),
-        }
+        let error = match (merge_errors(errors, part_count), copies) {
+            (Some(error), _) if written == 0 => return Err(error),
+            (None, Some(copies)) => copies.propagate(ids, Instant::now() + BATCH_TIMEOUT).await.err(),
+            (error, _) => error,
+        };
+
+        Ok(CommitOutcome { written, rejected: Vec::new(), error })
     }
 
     /// Writes one shard's part of a batch, retrying transient failures.
@@ -424,12 +464,5 @@ impl Importer {
                 Err(error) => return Err(target.write_error(in_doubt_error.unwrap_or(error))),
             }
         }
-    }
-}
-
-fn record_failure(state: &mut ImportState, line: u64, problem: Problem) {
-    state.failed += 1;
-    if state.first_failures.len() < MAX_REPORTED_FAILURES {
-        state.first_failures.push(ImportFailure { line, problem });
     }
 }

@@ -59,9 +59,11 @@ pub fn check_import_line(settings: &CollectionSettings, line: &[u8]) -> Result<(
 
 fn validate_entry(
     settings: &CollectionSettings,
-    entry: NewEntry,
+    mut entry: NewEntry,
     restored: Option<RestoredFields>,
 ) -> Result<ParsedLine, Box<Problem>> {
+    discard_foreign_vector(settings, &mut entry)?;
+
     let mut errors: Vec<FieldError> = Vec::new();
     let fields = EntryFields {
         value: entry.value.as_deref(),
@@ -91,6 +93,29 @@ fn validate_entry(
         Some(FieldError { pointer, detail }) => Err(Box::new(Problem::invalid(pointer, detail))),
         None => Ok(ParsedLine { entry, created_at, restored }),
     }
+}
+
+/// Removes a vector of another model than the collection's, so that the entry's text is embedded. Fails
+/// if that is impossible.
+fn discard_foreign_vector(settings: &CollectionSettings, entry: &mut NewEntry) -> Result<(), Box<Problem>> {
+    let (Some(Some(_)), Some(theirs), Some(ours)) = (&entry.vector, &entry.vector_model, &settings.model) else {
+        return Ok(());
+    };
+    if theirs == ours {
+        return Ok(());
+    }
+
+    let has_text = entry.value.as_deref().is_some_and(|text| !text.trim().is_empty());
+    if !has_text || settings.embedder.is_none() {
+        let detail = format!(
+            "the vector is from another model than the collection's ({ours}), and a new one needs a text and an \
+             embedder; if both models are the same, remove vector_model"
+        );
+        return Err(Box::new(Problem::invalid("/vector_model", detail)));
+    }
+
+    entry.vector = None;
+    Ok(())
 }
 
 /// Parses an entry. A line is normalized only if it is not valid as it stands.

@@ -26,6 +26,7 @@ async fn searches_of_one_key_get_only_a_share_of_the_embedder() {
     let admin = cluster.client().with_key(&keys::create(&cluster.client(), "admin", &[]).await);
     let settings = json!({"dimensions": 3, "embedder": "pets", "text_index": {}});
     admin.put("/v1/collections/c", &settings).await.expect(201);
+    server.take_calls();
 
     check_search_of_no_namespaces(&admin, &server).await;
     check_rate_limit_of_a_batch(&admin, &server).await;

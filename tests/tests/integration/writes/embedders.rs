@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod real_models;
+
 use cluster_tests::api::entries::{entry_path, statuses};
 use cluster_tests::api::keys;
 use cluster_tests::fixtures::embedding_server::{EmbeddingServer, Reply, vector_of};
@@ -69,7 +71,7 @@ async fn embedder_is_called_through_the_proxy() {
     client.wait_until_active("c").await;
     client.put(&path("a"), &json!({"value": "cat"})).await.expect(201);
 
-    assert_eq!(proxy.take_inputs(), json!([["cat"]]));
+    assert_eq!(proxy.take_inputs(), json!([["hello"], ["cat"]]), "the first call checks the dimensions");
     cluster.finish(&[]).await;
 }
 
@@ -90,11 +92,12 @@ fn to_ndjson(lines: &[Value]) -> String {
 }
 
 async fn check_collection_settings(client: &TestClient) {
-    for (settings, expected) in
-        [(json!({"dimensions": 3, "embedder": "other"}), "pets"), (json!({"embedder": "pets"}), "dimensions")]
-    {
+    for (settings, pointer, expected) in [
+        (json!({"dimensions": 3, "embedder": "other"}), "/embedder", "pets"),
+        (json!({"dimensions": 4, "embedder": "pets"}), "/dimensions", "returns 3 dimensions, not 4"),
+    ] {
         let problem = client.put("/v1/collections/c", &settings).await.expect_problem(422, "validation-failed");
-        assert_eq!(problem["errors"][0]["pointer"], "/embedder");
+        assert_eq!(problem["errors"][0]["pointer"], pointer);
         assert!(problem["detail"].as_str().unwrap().contains(expected), "{problem}");
     }
     let settings = json!({"dimensions": 3, "embedder": "pets", "text_index": {"language": "english"}});
@@ -226,7 +229,8 @@ async fn check_failures(client: &TestClient, server: &EmbeddingServer) {
         (Reply::Constant(&[1, 2]), 1, 502, "embedder-failed", "expected 3 dimensions, got 2"),
         (Reply::Constant(&[0, 0, 0]), 1, 502, "embedder-failed", "zero vector"),
         (Reply::Status(401), 1, 502, "embedder-failed", "api_key_file"),
-        (Reply::Status(400), 1, 422, "text-rejected", "scripted failure"),
+        // The second attempt shows that the endpoint rejects any text.
+        (Reply::Status(400), 2, 422, "text-rejected", "scripted failure"),
         (Reply::Status(503), 4, 503, "embedder-unavailable", "status 503"),
         (Reply::Disconnect, 4, 503, "embedder-unavailable", "unreachable"),
         // A retry in 1 hour would be too late.

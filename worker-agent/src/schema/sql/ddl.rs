@@ -171,6 +171,7 @@ mod tests {
   metadata jsonb not null default '{}',
   tags text[] not null default '{}',
   embedding vector(384),
+  embedding_digest bigint,
   version bigint not null,
   created_at timestamptz not null,
   updated_at timestamptz not null,

@@ -30,8 +30,8 @@ dependents (nspname, relname, class, object, part) as (
     select nspname, relname, 'pg_class'::regclass, attrelid, attnum
       from ours join pg_attribute on attrelid = ours.oid
      where relname <> '_idempotency' and attnum > 0 and not attisdropped
-       and attname not in ('namespace', 'key', 'value', 'metadata', 'tags', 'embedding', 'version', 'created_at',
-                           'updated_at', 'expires_at', 'ttl_seconds', 'written')
+       and attname not in ('namespace', 'key', 'value', 'metadata', 'tags', 'embedding', 'embedding_digest', 'version',
+                           'created_at', 'updated_at', 'expires_at', 'ttl_seconds', 'written')
     union
     select n.nspname, null, d.classid, d.objid, 0
       from pg_namespace n

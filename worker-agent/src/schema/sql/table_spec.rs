@@ -150,6 +150,7 @@ impl TableSpec {
         ];
         if let Some(dimensions) = settings.dimensions {
             columns.push(column("embedding", &format!("{}({dimensions})", type_name(settings.vector_type))));
+            columns.push(column("embedding_digest", "bigint"));
         }
         columns.extend([
             column("version", "bigint not null"),

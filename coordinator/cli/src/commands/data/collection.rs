@@ -95,7 +95,7 @@ pub(crate) struct CreateArgs {
     /// Name of the collection: lowercase letters, digits and underscores, starting with a letter.
     name: CollectionName,
     /// Number of vector dimensions, 1 to 16000. Index kind hnsw allows at most 2000, or 4000 with
-    /// float16. A new collection requires this or --no-vectors.
+    /// float16. A new collection requires this, --embedder or --no-vectors.
     #[arg(long, value_name = "N", conflicts_with = "no_vectors")]
     dimensions: Option<u32>,
     /// Create a collection whose entries have no vectors.
@@ -156,9 +156,12 @@ pub(crate) struct CreateArgs {
     #[arg(long, conflicts_with = "text_index")]
     no_text_index: bool,
     /// Compute vectors from text with this embedder, which the coordinators' configuration defines.
-    /// Existing entries keep their vectors.
-    #[arg(long, value_name = "NAME")]
+    /// Existing entries keep their vectors. To change the model, use `atoll collection reembed`.
+    #[arg(long, value_name = "NAME", conflicts_with = "no_vectors")]
     embedder: Option<String>,
+    /// Accept an embedder whose model differs from that of the stored vectors.
+    #[arg(long, requires = "embedder")]
+    force: bool,
     /// Remove the embedder.
     #[arg(long, conflicts_with = "embedder")]
     no_embedder: bool,
@@ -193,14 +196,18 @@ impl CreateArgs {
         let base = match existing.filter(|existing| existing.state != CollectionState::Dropping) {
             Some(existing) => existing.settings,
             None if self.dimensions.is_some() || self.no_vectors => CollectionSettings::memory_entries(),
+            None if self.embedder.is_some() => {
+                CollectionSettings { dimensions: None, ..CollectionSettings::memory_entries() }
+            }
             None => {
-                let message =
-                    format!("collection {name} does not exist: pass --dimensions N or --no-vectors to create it");
+                let options = "--embedder NAME, --dimensions N or --no-vectors";
+                let message = format!("collection {name} does not exist: pass {options} to create it");
                 return Err(CommandError::Usage(message));
             }
         };
 
-        let response = client.put(&path::collection(name, ""), &self.merge_settings(&base)).await;
+        let query = if self.force { "?force=true" } else { "" };
+        let response = client.put(&path::collection(name, query), &self.merge_settings(&base)).await;
         let response = response.map_err(|error| {
             let step = format!("see its current settings: atoll collection show {name}");
             CommandError::from(error).with_next_step(ProblemCode::CollectionSettingsConflict, Some(step))
@@ -248,6 +255,7 @@ impl CreateArgs {
             index,
             text_index,
             embedder: self.embedder.as_ref().or(base.embedder.as_ref()).filter(|_| !self.no_embedder).cloned(),
+            model: base.model.clone(),
             ttl_seconds: self.ttl_seconds.or(base.ttl_seconds).filter(|seconds| *seconds > 0),
             namespace_quota: (quota != NamespaceQuota::default()).then_some(quota),
         }
@@ -371,6 +379,9 @@ fn format_details(info: &CollectionInfo) -> String {
     if let Some(embedder) = &info.settings.embedder {
         text.push_str(&format!("\nembedder          {embedder}"));
     }
+    if let Some(model) = &info.settings.model {
+        text.push_str(&format!("\nmodel             {model}"));
+    }
     if let Some(NamespaceQuota { entries, bytes }) = info.settings.namespace_quota {
         let size = or_dash(bytes.map(|bytes| format_bytes(bytes.get())));
         text.push_str(&format!("\nnamespace quota   entries {}, size {size}", or_dash(entries)));
@@ -449,6 +460,7 @@ mod tests {
             },
             text_index: Some(TextIndexSettings { language: TextLanguage::German, ..TextIndexSettings::default() }),
             embedder: Some("minilm".to_owned()),
+            model: Some("all-minilm".to_owned()),
             ttl_seconds: Some(60),
             namespace_quota: Some(NamespaceQuota { entries: NonZeroU64::new(5), bytes: None }),
         };

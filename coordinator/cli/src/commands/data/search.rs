@@ -472,6 +472,10 @@ pub(crate) fn format_summary(response: &SearchResponse) -> String {
         None => {}
     }
 
+    if let Some(error) = &response.embedder_error {
+        parts.push(format!("by keywords only ({error})"));
+    }
+
     parts.push(format!("{} of {} responded", shards.ok, pluralize(shards.total, "shard")));
     for (name, shard_count) in [
         ("quantized", strategies.quantized),

@@ -7,7 +7,7 @@
 
 mod statements;
 
-pub(super) use statements::{ReplacePolicy, merge, restore, set_excluded_content};
+pub(super) use statements::{ReplacePolicy, if_digests, merge, restore, set_excluded_content};
 
 use super::idempotency::{IdempotentOutcome, IdempotentPart, UnitOutcome, write_on_session};
 use super::row::{encode_ttl, etag};
@@ -54,6 +54,8 @@ pub struct WriteRow {
     /// `None` keeps the stored vector. In a collection with vectors, such a row can only be an
     /// update. `Some(None)` stores the row without a vector.
     pub vector: Option<Option<atoll_proto::Vector>>,
+    /// The digest of a vector that the collection's embedder has computed.
+    pub embedding_digest: Option<i64>,
     /// The entry's own TTL, or `None` to use the collection's.
     pub ttl_seconds: Option<NonZeroU32>,
     /// The creation time that an import line states. Other writes ignore it.
@@ -144,6 +146,7 @@ pub(crate) struct WritePlan {
     /// The outcome of each row if no statement returns it.
     default_outcomes: Vec<RowOutcome>,
     has_vectors: bool,
+    has_digests: bool,
     ttl_seconds: Option<f64>,
     if_match: Option<ETag>,
     /// The statement that runs first if there are two steps. See [`lock_statement`].
@@ -208,6 +211,7 @@ impl WritePlan {
             rule,
             default_outcomes,
             has_vectors: table.has_vectors(),
+            has_digests: table.has_digests(),
             ttl_seconds: table.settings.ttl_seconds.map(f64::from),
             if_match,
             lock: (steps.len() > 1).then(|| lock_statement(table)),
@@ -222,13 +226,16 @@ impl WritePlan {
 
     pub(crate) fn statements<'a>(&'a self) -> Vec<BoundStatement<'a>> {
         let statement = |step: &'a WriteStep| {
-            let ColumnArrays { namespaces, keys, values, metadata, tags, ttls, embeddings, keeps_vector } =
+            let ColumnArrays { namespaces, keys, values, metadata, tags, ttls, embeddings, keeps_vector, digests } =
                 &step.columns;
             let mut params: Vec<&(dyn ToSql + Sync)> =
                 vec![namespaces, keys, values, metadata, tags, &self.ttl_seconds, ttls];
             if self.has_vectors {
                 params.push(embeddings);
                 params.push(keeps_vector);
+            }
+            if self.has_digests {
+                params.push(digests);
             }
             if let Some(etag) = &self.if_match {
                 params.push(&etag.version);
@@ -296,6 +303,7 @@ struct ColumnArrays {
     ttls: Vec<Option<i64>>,
     embeddings: Vec<Option<EncodedVector>>,
     keeps_vector: Vec<bool>,
+    digests: Vec<Option<i64>>,
 }
 
 impl ColumnArrays {
@@ -312,6 +320,7 @@ impl ColumnArrays {
             ttls: rows().map(|row| encode_ttl(row.ttl_seconds)).collect(),
             embeddings: rows().map(|row| row.embedding(table)).collect(),
             keeps_vector: rows().map(|row| row.vector.is_none()).collect(),
+            digests: rows().map(|row| row.embedding_digest).collect(),
         }
     }
 }

@@ -61,7 +61,8 @@ pub(crate) fn merge(table: &ShardTable, rows: &str, policy: ReplacePolicy) -> St
          or (e.value, e.metadata, e.tags{old_embedding}) is distinct from \
          (excluded.value, excluded.metadata, excluded.tags{new_embedding}))"
     );
-    let changed_or_renewed = format!("{changed} or e.expires_at is distinct from excluded.expires_at");
+    let has_new_digest = if_digests(table, " or e.embedding_digest is distinct from excluded.embedding_digest");
+    let changed_or_renewed = format!("{changed} or e.expires_at is distinct from excluded.expires_at{has_new_digest}");
     let (version, condition) = match policy {
         ReplacePolicy::Any => ("1", changed_or_renewed),
         ReplacePolicy::AnyWithSeenVersion => {
@@ -74,8 +75,8 @@ pub(crate) fn merge(table: &ShardTable, rows: &str, policy: ReplacePolicy) -> St
         include_str!("merge.sql"),
         table = table.quoted(),
         rows = rows,
-        embedding = if_vectors(table, ", embedding"),
-        set_content = set_excluded_content(table),
+        embedding = [if_vectors(table, ", embedding"), if_digests(table, ", embedding_digest")].concat(),
+        set_content = set_excluded_content(table) + if_digests(table, ", embedding_digest = excluded.embedding_digest"),
         version = version,
         changed = changed,
         condition = condition,
@@ -112,13 +113,16 @@ pub(super) fn update_statement(table: &ShardTable, rule: WriteRule) -> String {
     );
     let condition = match rule {
         // Write even if nothing changes, so that an unwritten row always means an ETag mismatch.
-        WriteRule::IfMatch(_) => has_etag("found", if table.has_vectors() { 10 } else { 8 }),
+        WriteRule::IfMatch(_) => has_etag("found", input_parameter_count(table) + 1),
         // The rule forbids updates, and a row that keeps its vector cannot be inserted.
         WriteRule::InsertOnly => "false".to_owned(),
         // If a row changed during the lock wait, the update first sees its old version. The version
         // test makes PostgreSQL recheck the current row.
         WriteRule::Upsert | WriteRule::UpdateOnly => {
-            format!("({changed} or e.expires_at is distinct from i.expires_at or e.version <> found.version)")
+            let has_new_digest = if_digests(table, " or i.embedding_digest <> coalesce(e.embedding_digest, 0)");
+            format!(
+                "({changed} or e.expires_at is distinct from i.expires_at or e.version <> found.version{has_new_digest})"
+            )
         }
     };
 
@@ -156,6 +160,10 @@ fn set_input_content(table: &ShardTable) -> String {
             table.vector_type()
         ));
     }
+    if table.has_digests() {
+        let digest = "case when i.keeps_vector then e.embedding_digest else i.embedding_digest end";
+        assignments.push(format!("embedding_digest = {digest}"));
+    }
 
     assignments.join(", ")
 }
@@ -184,15 +192,27 @@ pub(super) fn lock_statement(table: &ShardTable) -> String {
 
 /// Returns the query that turns the parameters into rows. `$1` to `$5` are the namespaces, keys,
 /// values, metadata and tags. `$6` is the collection's TTL in seconds, and `$7` the rows' own TTLs.
-/// `$8` are the embeddings, and `$9` is true for each row that keeps its stored embedding.
+/// `$8` are the embeddings, and `$9` is true for each row that keeps its stored embedding. `$10` are
+/// the embeddings' digests.
 fn input_rows(table: &ShardTable) -> String {
-    let vector_arrays = format!(", $8::{}[], $9::bool[]", table.vector_type());
+    let vector_arrays = format!(", $8::{}[], $9::bool[]{}", table.vector_type(), if_digests(table, ", $10::int8[]"));
+    let vector_columns = format!(", embedding, keeps_vector{}", if_digests(table, ", embedding_digest"));
 
     format!(
         include_str!("input.sql"),
         vector_arrays = if_vectors(table, &vector_arrays),
-        vector_columns = if_vectors(table, ", embedding, keeps_vector"),
+        vector_columns = if_vectors(table, &vector_columns),
     )
+}
+
+/// Returns the number of parameters in [`input_rows`].
+fn input_parameter_count(table: &ShardTable) -> usize {
+    7 + 2 * usize::from(table.has_vectors()) + usize::from(table.has_digests())
+}
+
+/// Returns `sql` if writes maintain the table's digests, and otherwise an empty text.
+pub(crate) fn if_digests<'a>(table: &ShardTable, sql: &'a str) -> &'a str {
+    if table.has_digests() { sql } else { "" }
 }
 
 /// Returns `sql` if the table has an `embedding` column, and otherwise an empty text.

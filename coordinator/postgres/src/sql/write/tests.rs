@@ -20,6 +20,7 @@ fn row(key: &str, vector: Option<Vector>) -> WriteRow {
         created_at: None,
         restored: None,
         reached_limit: None,
+        embedding_digest: None,
     }
 }
 

@@ -4,11 +4,12 @@ use crate::agents::{AgentClient, cached_totals, fresh_totals};
 use crate::control::reconcile::{ConvergenceStatus, wait_for_convergence};
 use crate::http::extract::json::{Json, JsonBody};
 use crate::http::extract::request_options::RequestOptions;
-use crate::http::extract::uri::PathParams;
+use crate::http::extract::uri::{PathParams, QueryParams};
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::state::AppState;
 use crate::routing::json_input;
 use crate::write::merge_patch;
+use atoll_core::catalog::embedding::resolve_model;
 use atoll_core::catalog::{Catalog, CatalogCommand, Collection, CommandOutcome, CommandRejection};
 use atoll_core::diagnostics::index_status::CollectionTotals;
 use atoll_core::routing::grants::AccessScope;
@@ -21,12 +22,23 @@ use atoll_proto::{CatalogVersion, CollectionId, CollectionName, IndexKind};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Default timeout for applying a schema change on all servers.
 const DEFAULT_DDL_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, Copy, Deserialize, utoipa::IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ChangeQuery {
+    /// Change the collection's `model`, although the stored vectors are not recomputed.
+    #[serde(default)]
+    #[param(required = false)]
+    force: bool,
+}
 
 /// List collections.
 #[utoipa::path(get, path = "/v1/collections", tag = "collections",
@@ -56,19 +68,25 @@ pub(crate) async fn show(
 ///
 /// Only some settings can be changed after creation. Responds once every server has the
 /// collection's tables.
-#[utoipa::path(put, path = "/v1/collections/{c}", tag = "collections", params(("c" = CollectionName, Path)),
+#[utoipa::path(put, path = "/v1/collections/{c}", tag = "collections",
+    params(("c" = CollectionName, Path), ChangeQuery),
     request_body = CollectionSettings,
     responses((status = 200, description = "The collection was updated or already matched", body = CollectionInfo),
         (status = 201, description = "The collection was created", body = CollectionInfo)))]
 pub(crate) async fn put(
     State(app): State<AppState>,
     PathParams(name): PathParams<CollectionName>,
+    QueryParams(query): QueryParams<ChangeQuery>,
     options: RequestOptions,
     body: JsonBody<CollectionSettings>,
 ) -> ApiResult<Response> {
-    let settings = body.value;
     let deadline = options.deadline_or(DEFAULT_DDL_TIMEOUT);
-    check_settings(&app, &name, &settings, deadline).await?;
+    let settings = body.value;
+    // Another coordinator may have just recorded the collection's model, or a worker with VectorChord.
+    if settings.embedder.is_some() || settings.model.is_some() || settings.index_kind() == IndexKind::Vchordrq {
+        app.node.catch_up(deadline).await?;
+    }
+    let settings = complete_settings(&app, &name, settings, query, deadline).await?;
 
     // Propose even if the local catalog shows no difference, because it may be stale.
     let command = CatalogCommand::PutCollection { name: name.clone(), settings };
@@ -97,12 +115,14 @@ pub(crate) async fn put(
 ///
 /// The body is a JSON merge patch (RFC 7396): omitted settings keep their values, also inside
 /// `index`, `text_index` and `namespace_quota`. Responds once every server has applied the change.
-#[utoipa::path(patch, path = "/v1/collections/{c}", tag = "collections", params(("c" = CollectionName, Path)),
+#[utoipa::path(patch, path = "/v1/collections/{c}", tag = "collections",
+    params(("c" = CollectionName, Path), ChangeQuery),
     request_body = CollectionSettings,
     responses((status = 200, description = "The collection was updated or already matched", body = CollectionInfo)))]
 pub(crate) async fn patch(
     State(app): State<AppState>,
     PathParams(name): PathParams<CollectionName>,
+    QueryParams(query): QueryParams<ChangeQuery>,
     options: RequestOptions,
     body: JsonBody<CollectionSettings>,
 ) -> ApiResult<Json<CollectionInfo>> {
@@ -120,7 +140,7 @@ pub(crate) async fn patch(
         let (id, collection) = routing.catalog.collection(&name).ok_or_else(|| not_found(&name))?;
 
         let settings = patched_settings(&collection.settings, &changes).map_err(invalid_patch)?;
-        check_settings(&app, &name, &settings, deadline).await?;
+        let settings = complete_settings(&app, &name, settings, query, deadline).await?;
 
         let expected = Box::new(collection.settings.clone());
         let command = CatalogCommand::UpdateCollection { id, expected, settings };
@@ -152,27 +172,39 @@ fn invalid_patch(error: serde_json::Error) -> ApiError {
     Problem::invalid("", format!("the patch does not yield valid settings: {error}")).into()
 }
 
-/// Rejects settings that are invalid, or that this cluster cannot apply.
-async fn check_settings(
+/// Adds the model and the dimensions that follow from the embedder. Rejects settings that are invalid, or
+/// that this cluster cannot apply.
+async fn complete_settings(
     app: &AppState,
     name: &CollectionName,
-    settings: &CollectionSettings,
+    mut settings: CollectionSettings,
+    ChangeQuery { force }: ChangeQuery,
     deadline: Instant,
-) -> ApiResult<()> {
+) -> ApiResult<CollectionSettings> {
+    let routing = app.node.routing_table();
+    let current = routing.collection(name).map(|collection| &collection.settings);
+
+    let configured = settings.embedder.as_deref().map(|embedder| app.embedders.model(embedder)).transpose()?;
+    settings.model = resolve_model(current, &settings, configured, force)
+        .map_err(|conflict| Problem::new(ProblemCode::CollectionSettingsConflict, conflict.to_string()))?;
+
+    if let Some(embedder) = &settings.embedder {
+        settings.dimensions = settings.dimensions.or(current.and_then(|current| current.dimensions));
+
+        let is_new_embedder = |current: &CollectionSettings| force || current.embedder != settings.embedder;
+        if current.is_none_or(|current| current.dimensions.is_some() && is_new_embedder(current)) {
+            settings.dimensions = Some(app.embedders.dimensions(embedder, settings.dimensions, deadline).await?);
+        }
+    }
+
     if let Err(error) = settings.validate() {
         return Err(Problem::invalid(error.pointer(), error.to_string()).into());
     }
-    if let Some(embedder) = &settings.embedder {
-        app.embedders.check_name(embedder)?;
-    }
-
     if settings.index_kind() == IndexKind::Vchordrq {
-        // A worker with the extension may have just registered through another coordinator.
-        app.node.catch_up(deadline).await?;
-        check_vectorchord(&app.node.routing_table().catalog, name)?;
+        check_vectorchord(&routing.catalog, name)?;
     }
 
-    Ok(())
+    Ok(settings)
 }
 
 /// Rejects a change to the index kind `vchordrq` if no group could build the index.

@@ -2,6 +2,7 @@
 //! no deadline, but are aborted if the client sends or reads nothing for `limits.idle_ms`.
 
 use crate::auth::ApiCaller;
+use crate::embedding::EmbedderWait;
 use crate::http::extract::json::media_type;
 use crate::http::extract::request_options::{caller, reject_preconditions, requested_durability, session};
 use crate::http::extract::uri::{PathParams, QueryParams};
@@ -25,15 +26,17 @@ use axum::extract::State;
 use axum::http::{Extensions, HeaderMap, Version};
 use axum::response::Response;
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::pin::pin;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{Instrument, Span};
 
 /// Minimum time between two progress lines of an import.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// The time between two progress lines while an import waits for its embedder.
+const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Import entries from NDJSON.
 ///
@@ -117,14 +120,22 @@ impl ImportTask {
             Some((Err(error), body))
         });
 
+        let latest = Mutex::new(progress_report(&ImportState::default(), false));
         let mut last_report = Instant::now();
         let progress = |state: &ImportState| {
+            *latest.lock() = progress_report(state, false);
             if last_report.elapsed() >= PROGRESS_INTERVAL {
                 last_report = Instant::now();
                 sender.try_send(&progress_report(state, false));
             }
         };
-        let (state, result) = Box::pin(app.importer.import(&scope, session, source, pin!(body), progress)).await;
+
+        let embedder_wait = EmbedderWait::default();
+        let body = Box::pin(body);
+        let (state, result) = tokio::select! {
+            finished = Box::pin(app.importer.import(&scope, session, source, body, &embedder_wait, progress)) => finished,
+            () = report_waits(&embedder_wait, &latest, &sender) => return,
+        };
         let result = match abort_reason.into_inner() {
             Some(reason) => Err(reason),
             None => result,
@@ -149,6 +160,21 @@ impl ImportTask {
     }
 }
 
+/// Repeats the `latest` progress line while the import waits for its embedder. Returns if the client
+/// disconnects meanwhile, because the wait can last many minutes.
+async fn report_waits(wait: &EmbedderWait, latest: &Mutex<ImportProgress>, sender: &NdjsonSender) {
+    loop {
+        sleep(WAIT_REPORT_INTERVAL).await;
+        let Some(remaining) = wait.remaining() else { continue };
+        if sender.is_closed() {
+            return;
+        }
+
+        let waiting_seconds = Some(remaining.as_secs() + 1);
+        sender.try_send(&ImportProgress { waiting_seconds, ..latest.lock().clone() });
+    }
+}
+
 pub(crate) fn idle_timeout(app: &AppState) -> Duration {
     Duration::from_millis(app.limits.idle_ms)
 }
@@ -158,6 +184,7 @@ fn progress_report(state: &ImportState, done: bool) -> ImportProgress {
         done,
         written: state.written,
         failed: state.failed,
+        waiting_seconds: None,
         first_failures: None,
         session: None,
         problem: None,
@@ -197,11 +224,14 @@ pub(crate) async fn export(
 
     let caller = caller(&extensions)?.clone();
     let permit = app.admission.stream_permit()?;
+    let scope = CollectionScope::resolve(&app.node.watch_routing(), &collection, &caller.grant)?;
+    let model = scope.collection.settings.model.clone();
     let export = app.reader.export(&collection, query.namespace.as_ref(), session(&extensions), &caller.grant)?;
 
     let (sender, response) = ndjson_channel(idle_timeout(&app), OverBudget::Reject);
     let task = async move {
-        let result = send_while_authorized(&app, &caller, &sender, send_entries(&app, export, &sender)).await;
+        let send = send_entries(&app, export, model, &sender);
+        let result = send_while_authorized(&app, &caller, &sender, send).await;
         finish_stream(sender, permit, result);
     };
 
@@ -213,10 +243,13 @@ pub(crate) async fn export(
 async fn send_entries(
     app: &AppState,
     ReadStream { mut items, producer }: ReadStream<Entry>,
+    model: Option<String>,
     sender: &NdjsonSender,
 ) -> Result<(), RequestError> {
     while let Some(entry) = items.recv().await {
-        let line = to_exported(entry?, |vector| vector);
+        let mut line = to_exported(entry?, |vector| vector);
+        line.vector_model = line.vector.as_ref().and(model.clone());
+
         if let Err(error) = sender.send(&line).await {
             return unless_disconnected(app, error);
         }
@@ -277,10 +310,23 @@ pub(crate) struct ExportedEntry<V> {
     /// `None` in a backup, which has the time among the entry's system fields.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) created_at: Option<String>,
+    /// `None` in a backup, which has the model among the collection's settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    vector_model: Option<String>,
 }
 
 pub(super) fn to_exported<V>(entry: Entry, encode_vector: impl Fn(Vector) -> V) -> ExportedEntry<V> {
     let Entry { namespace, key, value, metadata, tags, vector, ttl_seconds, created_at, .. } = entry;
     let vector = vector.flatten().map(encode_vector);
-    ExportedEntry { namespace, key, value, vector, metadata, tags, ttl_seconds, created_at: Some(created_at) }
+    ExportedEntry {
+        namespace,
+        key,
+        value,
+        vector,
+        metadata,
+        tags,
+        ttl_seconds,
+        created_at: Some(created_at),
+        vector_model: None,
+    }
 }

@@ -64,8 +64,8 @@ pub(crate) async fn explain(
     options: RequestOptions,
     body: JsonBody<ExplainRequest>,
 ) -> ApiResult<Response> {
-    let RequestOptions { session, grant, deadline, .. } = &options;
-    let explained = app.searcher.explain(&collection, &body.value, session, grant, *deadline).await?;
+    let RequestOptions { session, grant, .. } = &options;
+    let explained = app.searcher.explain(&collection, &body.value, session, grant, options.search_deadline()).await?;
     if let Some(result) = &explained.answer {
         reserve_hits(result)?;
     }
@@ -195,7 +195,7 @@ async fn run_search(
     let started = Instant::now();
     let _timer = options.time_namespace(app, Operation::Search, request.namespaces.iter().flatten());
 
-    let search = app.searcher.search(collection, request, &options.session, &options.grant, options.deadline);
+    let search = app.searcher.search(collection, request, &options.session, &options.grant, options.search_deadline());
     let SearchOutput { response, executed } = search.instrument(traces::phase("search")).await?;
     reserve_hits(&response)?;
 

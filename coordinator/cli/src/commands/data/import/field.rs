@@ -25,6 +25,7 @@ pub(super) enum EntryField {
     Metadata,
     CreatedAt,
     TtlSeconds,
+    VectorModel,
 }
 
 impl EntryField {
@@ -39,6 +40,7 @@ impl EntryField {
             Self::Metadata => &["metadata"],
             Self::CreatedAt => &["created_at"],
             Self::TtlSeconds => &["ttl_seconds"],
+            Self::VectorModel => &["vector_model"],
         }
     }
 
@@ -65,7 +67,7 @@ impl EntryField {
             }
             // pandas stores integers as floats if any of them is missing.
             Self::Namespace | Self::Key => Some(to_text(json.strip_suffix(".0").unwrap_or(json))),
-            Self::Value => Some(to_text(json)),
+            Self::Value | Self::VectorModel => Some(to_text(json)),
             Self::Vector if json.starts_with('[') && json.contains("null") => {
                 return Err("has a NaN or null component, but a vector needs finite numbers");
             }

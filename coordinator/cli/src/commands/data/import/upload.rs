@@ -6,6 +6,7 @@
 
 use super::reader::{ImportInputError, ImportReader};
 use crate::output::error::CommandError;
+use crate::output::print_stderr;
 use atoll_client::{Client, Method, RequestBuilder, StreamingResponse, path};
 use atoll_proto::CollectionName;
 use atoll_proto::api::entry::ImportProgress;
@@ -75,7 +76,14 @@ pub(crate) async fn upload_to<I: Send + 'static>(
     let request = with_session(request, session).streaming_body(body);
 
     let mut written = 0;
+    let mut waiting_seconds = None;
     let track_progress = |line: &ImportProgress| {
+        // A wait counts down, so a higher number is a new wait.
+        if let Some(seconds) = line.waiting_seconds.filter(|_| line.waiting_seconds > waiting_seconds) {
+            print_stderr(format_args!("waiting {seconds} s for the embedder, which is rate-limited or unavailable"));
+        }
+
+        waiting_seconds = line.waiting_seconds;
         written = line.written;
         on_progress(line);
     };

@@ -101,7 +101,7 @@ impl MappingOptions {
 
     /// Returns the column that the options state for each field. `None` leaves the field to
     /// detection, and an empty name means that it has no column.
-    fn stated_columns(&self) -> [(EntryField, Option<&str>); 8] {
+    fn stated_columns(&self) -> [(EntryField, Option<&str>); 9] {
         let namespace = if self.namespace.is_some() { Some("") } else { self.namespace_column.as_deref() };
         let has_no_single_key = self.row_keys || self.key_column.len() > 1;
         let key = if has_no_single_key { Some("") } else { self.key_column.first().map(String::as_str) };
@@ -115,6 +115,7 @@ impl MappingOptions {
             (EntryField::Metadata, self.metadata_column.as_deref()),
             (EntryField::CreatedAt, self.created_at_column.as_deref()),
             (EntryField::TtlSeconds, None),
+            (EntryField::VectorModel, None),
         ]
     }
 }
