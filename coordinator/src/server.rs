@@ -13,6 +13,7 @@ use crate::control::readiness::Readiness;
 use crate::control::rebalance::{PlanRunner, RebalanceScheduler, Rebalancer};
 use crate::control::reconcile::CollectionReconciler;
 use crate::control::recovery::CatalogMonitor;
+use crate::control::reembed::{self, ReembedDeps};
 use crate::control::{failover, liveness, maintainer, moves};
 use crate::embedding::Embedders;
 use crate::http::routes::hosts::HostAdmitter;
@@ -266,6 +267,13 @@ async fn serve_until(
     let scheduler = RebalanceScheduler::start(node.clone(), is_maintainer.clone(), app.rebalancer.clone());
     let liveness_task = liveness::start(node.clone(), status_cache.clone(), app.findings.clone());
     let downtime_monitor = DowntimeMonitor::start(node.clone(), status_cache, app.metrics.clone());
+    let reembed_deps = ReembedDeps {
+        node: node.clone(),
+        workers: app.pools.clone(),
+        status_cache: app.status_cache.clone(),
+        embedders: app.embedders.clone(),
+    };
+    let reembed_drivers = reembed::start(reembed_deps, is_maintainer.clone());
     let copy_repair = app.writer.references().start_copy_repair(is_maintainer);
 
     tracing::info!(
@@ -285,7 +293,7 @@ async fn serve_until(
     let (result, ()) = tokio::join!(shutdown, serving);
 
     drop((reconciler, plan_runner, scheduler, move_drivers, failover_drivers, downtime_monitor, copy_repair));
-    drop((catalog_monitor, liveness_task));
+    drop((catalog_monitor, liveness_task, reembed_drivers));
     pool_sync.abort();
     catch_up_task.abort();
     membership_task.abort();

@@ -17,7 +17,8 @@ pub fn largest_tenant(cache: &AgentStatusCache, catalog: &Catalog, shard: ShardI
     }
 
     let mut sizes: BTreeMap<String, ShardSize> = BTreeMap::new();
-    for table in catalog.collections.values().filter_map(|collection| cache.table(Some(shard), &collection.name)) {
+    for table in catalog.collections.values().filter_map(|collection| cache.table(Some(shard), collection.table_name()))
+    {
         let bytes_per_row = table.bytes / table.rows.max(1);
         for large in table.large_namespaces.iter() {
             let size = sizes.entry(large.namespace.clone()).or_default();

@@ -537,8 +537,8 @@ impl PollRound {
             routing.shard(shard).is_some_and(|route| Some(route.range_version) <= previous_round.catalog_version)
         };
         for (key @ (shard, collection), table) in &previous_round.tables {
-            let still_exists = shard.is_none_or(has_same_rows) && routing.collection(collection).is_some();
-            if still_exists && !round.tables.contains_key(key) {
+            let still_exists = || shard.is_none_or(has_same_rows) && routing.catalog.table_owner(collection).is_some();
+            if !round.tables.contains_key(key) && still_exists() {
                 round.tables.insert(key.clone(), table.clone());
             }
         }

@@ -74,7 +74,8 @@ fn totals(
         is_up: fresh.get(&table.primary).map_or_else(|| cache.is_up(table.primary), |status| status.postgres_up),
     });
     let reports: Vec<_> = reports.collect();
-    let mut totals = CollectionTotals::from_reports(&collection.name, collection.settings.index_kind(), &reports);
+    let mut totals =
+        CollectionTotals::from_reports(collection.table_name(), collection.settings.index_kind(), &reports);
 
     let mut groups = tables.iter().filter_map(|table| catalog.workers.get(&table.primary)).map(|worker| worker.group);
     if !groups.all(|group| catalog.can_build_index(&collection.settings, group)) {
@@ -84,8 +85,13 @@ fn totals(
     totals.lacks_resharded_rows = reports.iter().any(|report| {
         let is_resharded = report.shard.is_some_and(|shard| catalog.layout.resharded.contains_key(&shard));
         let mut counted = report.status.into_iter().flat_map(|status| &status.tables);
-        is_resharded && !counted.any(|table| table.shard == report.shard && table.collection == collection.name)
+        is_resharded
+            && !counted.any(|table| table.shard == report.shard && table.collection == *collection.table_name())
     });
 
-    if collection.settings.text_index.is_some() { totals.with_text_index(&collection.name, &reports) } else { totals }
+    if collection.settings.text_index.is_some() {
+        totals.with_text_index(collection.table_name(), &reports)
+    } else {
+        totals
+    }
 }

@@ -25,8 +25,17 @@ fn collection_scope(version: u64) -> CollectionScope {
     let settings = CollectionSettings { dimensions: Some(2), ..CollectionSettings::memory_entries() };
     let name = "c".parse().unwrap();
     let (state, copies) = (CollectionState::Active, BTreeMap::new());
-    let collection =
-        Collection { name, settings, state, changed_at: CatalogVersion(4), converged: true, reindex_epoch: 0, copies };
+    let collection = Collection {
+        name,
+        settings,
+        state,
+        changed_at: CatalogVersion(4),
+        converged: true,
+        reindex_epoch: 0,
+        copies,
+        table: None,
+        reembed: None,
+    };
     let routing = Arc::new(RoutingTable::new(Arc::new(catalog), None));
     CollectionScope {
         routing,

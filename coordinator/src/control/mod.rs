@@ -10,4 +10,5 @@ pub mod readiness;
 pub mod rebalance;
 pub mod reconcile;
 pub mod recovery;
+pub(crate) mod reembed;
 pub mod wal_positions;

@@ -7,7 +7,7 @@ use super::routes::admin::{
     activity, archive, cluster, credentials, embedders, failover, groups, index_builds, keys, moves, rebalance,
     rebalance_policy, rebalance_run, replicas, reshard, sql,
 };
-use super::routes::data::{aliases, backup, collections, entries, import_export, namespaces, recall, search};
+use super::routes::data::{aliases, backup, collections, entries, import_export, namespaces, recall, reembed, search};
 use super::routes::service;
 use super::state::AppState;
 use std::collections::BTreeMap;
@@ -57,6 +57,7 @@ pub(super) fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(collections::list))
         .routes(routes!(collections::show, collections::put, collections::patch, collections::delete))
         .routes(routes!(collections::reindex))
+        .routes(routes!(reembed::start_reembed, reembed::cancel_reembed))
         .routes(routes!(aliases::list))
         .routes(routes!(aliases::show, aliases::put, aliases::delete))
         .routes(routes!(entries::write))
@@ -241,6 +242,8 @@ mod tests {
             bytes: None,
             index_status: IndexStatus::default(),
             text_index_status: None,
+            table: None,
+            reembed: None,
         };
         let fields = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
         assert_eq!(fields(&schema_json["properties"]), fields(&serde_json::to_value(info).unwrap()), "{schema_json}");

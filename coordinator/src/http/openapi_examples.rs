@@ -89,6 +89,7 @@ fn data_example(operation_id: &str) -> Option<Value> {
         }
         "collections_put" => json!({"dimensions": 384, "text_index": {"language": "english"}}),
         "collections_patch" => json!({"text_index": {"fold_accents": true}}),
+        "collections_start_reembed" => json!({"embedder": "minilm"}),
         "aliases_put" => json!({"collection": SAMPLE_COLLECTION}),
         "recall_measure" => json!({"sample": 5, "k": 10, "namespaces": [SAMPLE_NAMESPACE]}),
         _ => return None,

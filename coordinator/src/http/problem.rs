@@ -101,7 +101,10 @@ pub(super) fn rejection_problem(rejection: &CommandRejection) -> Problem {
     let code = match rejection {
         CommandRejection::SettingsConflict { .. } => ProblemCode::CollectionSettingsConflict,
         CommandRejection::NoSuchCollection { .. } => ProblemCode::CollectionNotFound,
-        CommandRejection::CollectionHasAlias { .. } => ProblemCode::CollectionInUse,
+        CommandRejection::CollectionHasAlias { .. }
+        | CommandRejection::ReembedInProgress { .. }
+        | CommandRejection::ReembedSwitched { .. }
+        | CommandRejection::NameIsTable { .. } => ProblemCode::CollectionInUse,
         // Retryable: the name becomes available once the drop completes.
         CommandRejection::BeingDropped { .. } => ProblemCode::ShardUnavailable,
         CommandRejection::MoveInProgress { .. }

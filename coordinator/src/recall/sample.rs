@@ -68,7 +68,8 @@ impl RecallMonitor {
                 SearchScope::Namespaces(namespaces) => Some(namespaces),
                 SearchScope::Prefix(_) | SearchScope::All => None,
             };
-            let estimated_rows = self.statistics.rows(scope.table_shard(route), &scope.name, namespaces.as_deref());
+            let estimated_rows =
+                self.statistics.rows(scope.table_shard(route), scope.collection.table_name(), namespaces.as_deref());
             // The count may be stale, so a shard that is reported as empty still gets a weight.
             let weight = estimated_rows.unwrap_or(1).max(1);
 

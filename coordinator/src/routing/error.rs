@@ -30,6 +30,9 @@ pub enum RequestError {
     BackupClientTooSlow { min_bytes_per_second: u64 },
     #[error("failed to use the backup's temporary files")]
     Spool(#[source] std::io::Error),
+    /// The request began before the collection switched to the tables and the model of a re-embedding job.
+    #[error("collection {0} has switched to new vectors")]
+    Reembedded(CollectionName),
     /// Some of the collection's tables have not been created yet.
     #[error("collection {0} is being created")]
     CollectionNotReady(CollectionName),
@@ -195,7 +198,7 @@ impl RequestError {
             ),
             RequestError::DroppedDuringBackup(name) => Problem::new(
                 ProblemCode::CollectionNotFound,
-                format!("collection {name} was dropped during the backup; start a new backup"),
+                format!("collection {name} was dropped during the backup, or re-embedded; start a new backup"),
             ),
             RequestError::ShardsEmptied(_) => Problem::new(
                 ProblemCode::ShardUnavailable,
@@ -214,6 +217,10 @@ impl RequestError {
             RequestError::Spool(_) => {
                 Problem::new(ProblemCode::Internal, format!("{self}; check the disk of `cluster.data_dir`"))
             }
+            RequestError::Reembedded(_) => Problem::new(
+                ProblemCode::ShardUnavailable,
+                format!("{self} during the request; retry it, but not with vectors of the old model"),
+            ),
             RequestError::CollectionNotReady(name) => Problem::new(
                 ProblemCode::ShardUnavailable,
                 format!("collection {name} is still being created on some shards; retry shortly"),

@@ -82,6 +82,8 @@ pub struct ShardTarget {
     pub table: ShardTable,
     /// The pool of the worker to query: the primary, or a standby for some reads.
     pub pool: Arc<WorkerPool>,
+    /// The collection's name, which can differ from the table's.
+    collection: CollectionName,
     /// Already applied to the settings of `table`. A retry at another location applies it again.
     requested_durability: Option<Durability>,
 }
@@ -137,10 +139,23 @@ impl CollectionScope {
     /// Resolves the same collection against the latest routing table.
     ///
     /// # Errors
-    /// Fails like [`Self::resolve`], and also if the collection was dropped and its name reused.
+    /// Fails like [`Self::resolve`], and also if the collection was dropped and its name reused, or if
+    /// it has switched to another model.
     pub fn refresh(&self, routing_watch: &RoutingWatch) -> Result<Self, RequestError> {
-        let current = Self::resolve(routing_watch, &self.name, &self.grant)?;
+        let current = self.refresh_across_reembed(routing_watch)?;
         if current.collection_id() != self.collection_id() {
+            return Err(RequestError::Reembedded(self.name.clone()));
+        }
+
+        Ok(current)
+    }
+
+    /// Like [`Self::refresh`], but follows the switch of a re-embedding job. If the collection's ID has
+    /// changed, the caller must discard its vectors.
+    pub fn refresh_across_reembed(&self, routing_watch: &RoutingWatch) -> Result<Self, RequestError> {
+        let current = Self::resolve(routing_watch, &self.name, &self.grant)?;
+        let is_reembedded = current.name == self.name && current.collection.table.is_some();
+        if current.collection_id() != self.collection_id() && !is_reembedded {
             return Err(RequestError::CollectionNotFound(self.name.clone()));
         }
 
@@ -236,14 +251,20 @@ impl CollectionScope {
     /// Returns the collection's table on the primary of `route`.
     pub fn shard_target(&self, workers: &WorkerPools, route: &ShardRoute) -> ShardTarget {
         let requested_durability = self.requested_durability;
-        let mut table = ShardTable::new(route, &self.name, &self.collection.settings);
+        let mut table = ShardTable::new(route, self.collection.table_name(), &self.collection.settings);
 
         // The collection may have become ephemeral since the request began.
         if let Some(durability) = requested_durability.filter(|_| table.settings.durability != Durability::Ephemeral) {
             table.settings.durability = durability;
         }
 
-        ShardTarget { route: route.clone(), table, pool: workers.pool(&route.primary), requested_durability }
+        ShardTarget {
+            route: route.clone(),
+            table,
+            pool: workers.pool(&route.primary),
+            collection: self.name.clone(),
+            requested_durability,
+        }
     }
 }
 
@@ -280,12 +301,11 @@ impl ShardTarget {
     /// exists, or if resharding has changed the rows that it holds.
     pub fn refresh(&self, routing_watch: &RoutingWatch, workers: &WorkerPools) -> Option<Self> {
         // The original route was authorized, and the new one leads to the same rows.
-        let latest =
-            CollectionScope::resolve(routing_watch, self.table.collection(), &NamespaceGrant::unrestricted()).ok()?;
+        let latest = CollectionScope::resolve(routing_watch, &self.collection, &NamespaceGrant::unrestricted()).ok()?;
         let latest = CollectionScope { requested_durability: self.requested_durability, ..latest };
 
-        // The collection was dropped, and its name is now an alias of another.
-        if latest.name != *self.table.collection() {
+        // The collection was re-embedded, or it was dropped and its name is now an alias of another.
+        if latest.collection.table_name() != self.table.collection() {
             return None;
         }
         // A collection that was recreated with other immutable settings takes different vectors, or

@@ -78,7 +78,8 @@ impl Writer {
         if written == 0 && !errors.is_empty() {
             return Err(merge_errors(errors, shard_count).unwrap_or_else(|| no_entries_written_error(&results)));
         }
-        for error in &errors {
+        // The switch of a re-embedding job fails some parts, which are then retried.
+        for error in errors.iter().filter(|_| scope.collection.reembed.is_none()) {
             tracing::warn!(error = error_chain(error), "failed to write a batch to a shard");
         }
 

@@ -1,6 +1,7 @@
 //! Collection settings, status and aliases. A collection is a table that is distributed over the
 //! groups, and an alias is a second name for one.
 
+use crate::api::reembed::ReembedStatus;
 use crate::api::text::TextIndexSettings;
 use crate::types::limits;
 use crate::types::quota::NamespaceQuota;
@@ -370,6 +371,13 @@ pub struct CollectionInfo {
     /// The status of the text index. Null without the `text_index` setting.
     #[serde(default)]
     pub text_index_status: Option<IndexStatus>,
+    /// The name of the collection's SQL tables, which re-embedding changes. Null if it is `name`.
+    #[serde(default)]
+    pub table: Option<CollectionName>,
+    /// The re-embedding job in progress. Null if there is none, or if the API key is limited to some
+    /// namespaces.
+    #[serde(default)]
+    pub reembed: Option<ReembedStatus>,
 }
 
 /// The state of a collection's vector index or text index on the primaries.

@@ -19,6 +19,7 @@ pub mod moves;
 pub mod problem;
 pub mod rebalance;
 pub mod recall;
+pub mod reembed;
 pub mod search;
 pub mod sql;
 pub mod text;

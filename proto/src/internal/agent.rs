@@ -188,6 +188,9 @@ pub struct DesiredState {
     /// The collections whose tables must be dropped. The agent never drops a table merely because
     /// it is missing from `collections`.
     pub dropping: Vec<DesiredCollection>,
+    /// The collections whose tables receive a copy of each write to those of another.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mirrors: Vec<Mirror>,
     /// The moves that involve this group and are in progress or still need cleanup.
     pub moves: Vec<MoveId>,
     /// The read-only SQL logins, including expired ones.
@@ -199,7 +202,21 @@ pub struct DesiredState {
     pub catalog: Option<CatalogCopy>,
 }
 
+/// The relation between the old and the new tables of a collection that is being re-embedded. An agent
+/// knows them as 2 collections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mirror {
+    pub source: CollectionId,
+    pub target: CollectionId,
+}
+
 impl DesiredState {
+    /// Returns the collection whose writes `target` receives, unless that is being dropped.
+    pub fn mirror_source(&self, target: CollectionId) -> Option<&DesiredCollection> {
+        let mirror = self.mirrors.iter().find(|mirror| mirror.target == target)?;
+        self.collections.iter().find(|collection| collection.id == mirror.source)
+    }
+
     /// Returns the schema names of the group's shards.
     pub fn shard_schemas(&self) -> Vec<String> {
         self.shards.iter().map(|shard| shard_schema(shard.shard, shard.generation)).collect()

@@ -20,6 +20,7 @@ pub mod catalog_history;
 pub mod host;
 pub mod index;
 pub mod join;
+pub mod mirror;
 pub mod moves;
 pub mod namespace_usage;
 pub mod replication;

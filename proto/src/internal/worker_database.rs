@@ -18,7 +18,7 @@ pub struct PostgresAddress {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DesiredCollection {
     pub id: CollectionId,
-    /// The name of the collection and of its tables.
+    /// The name of the collection's tables.
     pub name: CollectionName,
     pub settings: CollectionSettings,
     /// The number of reindex commands so far. An HNSW index that was built at a lower count is

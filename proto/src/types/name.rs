@@ -138,7 +138,7 @@ name!(
     |text| !text.contains('\0')
 );
 name!(
-    /// A collection's name, which is also the name of its table in every shard's schema.
+    /// A collection's name. Until the collection is re-embedded, it also names its table in every shard's schema.
     CollectionName,
     "collection",
     limits::MAX_COLLECTION_NAME_BYTES,

@@ -107,6 +107,8 @@ pub const OPERATIONS: &[ApiOperation] = &[
     op("get", "/v1/collections/{c}/export", Read, All, no_body),
     // Each line of an import is accepted or rejected separately.
     op("post", "/v1/collections/{c}/import", Write, No, entry),
+    op("post", "/v1/collections/{c}/reembed", Admin, No, no_body),
+    op("delete", "/v1/collections/{c}/reembed", Admin, No, no_body),
     op("post", "/v1/collections/{c}/restore", Admin, No, no_body),
     op("get", "/v1/admin/backup", Admin, All, no_body),
     op("post", "/v1/admin/backup/credentials", Admin, No, no_body),

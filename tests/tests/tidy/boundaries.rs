@@ -148,6 +148,7 @@ fn only_listed_modules_bypass_the_grant_check() {
         // Looks up the new location of a table that the request was already authorized for.
         "routing/scope.rs",
         // Background tasks, which serve no request.
+        "control/reembed/driver.rs",
         "write/reference/repair.rs",
     ];
     assert_confined(COORDINATOR, &["NamespaceGrant::unrestricted"], &may_grant_everything);

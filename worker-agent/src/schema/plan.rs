@@ -105,6 +105,10 @@ pub enum SchemaStep {
     ReplaceTable(DesiredCollection),
     /// Switches a table between `LOGGED` and `UNLOGGED`, which rewrites it.
     SetDurability { collection: CollectionName, logged: bool },
+    /// Creates the new table of a re-embedding job, and mirrors the old table's writes to it.
+    CreateMirror { source: Box<DesiredCollection>, target: Box<DesiredCollection> },
+    /// Stops mirroring this collection's writes.
+    StopMirror(CollectionName),
     /// Drops the table of a dropped collection.
     DropTable(CollectionName),
 }
@@ -115,7 +119,10 @@ impl SchemaStep {
         match self {
             Self::CreateSchema | Self::MarkEmptied => IDEMPOTENCY_TABLE,
             Self::CreateTable(collection) | Self::ReplaceTable(collection) => collection.name.as_str(),
-            Self::SetDurability { collection, .. } | Self::DropTable(collection) => collection.as_str(),
+            Self::CreateMirror { source, .. } => source.name.as_str(),
+            Self::SetDurability { collection, .. } | Self::StopMirror(collection) | Self::DropTable(collection) => {
+                collection.as_str()
+            }
         }
     }
 }
@@ -224,7 +231,10 @@ fn plan_steps(
 
     for collection in collections() {
         let Some(table) = tables.get(collection.name.as_str()) else {
-            creations.push(SchemaStep::CreateTable(collection.clone()));
+            match desired.mirror_source(collection.id).cloned().map(Box::new) {
+                Some(source) => changes.push(SchemaStep::CreateMirror { source, target: Box::new(collection.clone()) }),
+                None => creations.push(SchemaStep::CreateTable(collection.clone())),
+            }
             continue;
         };
 
@@ -253,7 +263,10 @@ fn plan_steps(
         }
 
         match tables.get(dropped.name.as_str()).map(|table| table.collection) {
-            Some(Some(id)) if id == dropped.id => changes.push(SchemaStep::DropTable(dropped.name.clone())),
+            Some(Some(id)) if id == dropped.id => {
+                changes.extend(desired.mirror_source(id).map(|source| SchemaStep::StopMirror(source.name.clone())));
+                changes.push(SchemaStep::DropTable(dropped.name.clone()));
+            }
             Some(None) => conflicts.push(missing_comment(dropped)),
             Some(Some(_)) | None => {}
         }
@@ -306,6 +319,7 @@ mod tests {
             shards: vec![DesiredShard { shard: ShardId(3), generation: Generation(2) }],
             collections,
             dropping,
+            mirrors: Vec::new(),
             moves: Vec::new(),
             catalog: None,
             sql_logins: BTreeMap::new(),

@@ -198,3 +198,56 @@ begin
     return null;
 end $$;
 revoke all on function atoll.record_inserts() from public;
+
+-- Repeats a write in the new table of a re-embedding job, without the vector. The arguments are that table's name and
+-- comment, and whether this table has vectors. The digest 0 marks a text to embed, and 1 a vector that would be lost.
+create or replace function atoll.mirror_row() returns trigger language plpgsql
+    security definer set search_path = pg_catalog, pg_temp as $$
+declare
+    target constant text := format('%I.%I', tg_table_schema, tg_argv[0]);
+    digest bigint;
+begin
+    if obj_description(to_regclass(target), 'pg_class') is distinct from tg_argv[1] then
+        return null;
+    end if;
+
+    if tg_op = 'DELETE' or tg_op = 'UPDATE' and (old.namespace <> new.namespace or old.key <> new.key) then
+        execute format('delete from %s where namespace = $1 and key = $2', target) using old.namespace, old.key;
+    end if;
+    if tg_op = 'DELETE' then
+        return null;
+    end if;
+
+    if new.value ~ '[^[:space:]]' then
+        digest := 0;
+    elsif tg_argv[2]::boolean then
+        digest := case when new.embedding is not null then 1 end;
+    end if;
+
+    execute format($sql$
+        insert into %s as e
+               (namespace, key, value, metadata, tags, version, created_at, updated_at, expires_at, ttl_seconds,
+                embedding_digest)
+        values ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)
+            on conflict (namespace, key) do update
+           set (value, metadata, tags, version, created_at, updated_at, expires_at, ttl_seconds)
+               = ($3, $4, $5, $6, $7, $8, $9, $10),
+               embedding = case when e.value = $3 then e.embedding end,
+               embedding_digest = case when e.value = $3 and e.embedding is not null then e.embedding_digest else $11 end
+    $sql$, target)
+    using new.namespace, new.key, new.value, new.metadata, new.tags, new.version, new.created_at, new.updated_at,
+          new.expires_at, new.ttl_seconds, digest;
+    return null;
+end $$;
+revoke all on function atoll.mirror_row() from public;
+
+-- Rejects a write to the new table of a re-embedding job while the old table exists. The arguments are the old table's
+-- name and comment. Coordinators retry after this error code.
+create or replace function atoll.guard_mirror() returns trigger language plpgsql
+    set search_path = pg_catalog, pg_temp as $$
+begin
+    if obj_description(to_regclass(format('%I.%I', tg_table_schema, tg_argv[0])), 'pg_class') = tg_argv[1] then
+        raise undefined_table using message = format('table %I still mirrors %I', tg_table_name, tg_argv[0]);
+    end if;
+    return null;
+end $$;

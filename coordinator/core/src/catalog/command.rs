@@ -1,5 +1,6 @@
 //! The commands stored in the Raft log, and the outcomes of applying them.
 
+use super::embedding::reembed::ReembedStep;
 use super::restore::deserialize_buffered_catalog;
 use super::{ApiKey, Catalog, CommandRejection, Liveness, RestorePlan, RestoredClusterSettings};
 use crate::failover::ReplicationChange;
@@ -97,6 +98,8 @@ pub enum CatalogCommand {
     /// Makes the agents rebuild a collection's HNSW indexes. No-op if the collection does not
     /// exist.
     ReindexCollection { id: CollectionId },
+    /// Starts, advances or cancels a collection's re-embedding job.
+    Reembed { step: ReembedStep },
     /// Starts dropping a collection. Takes an ID so that a retry cannot drop a newer collection
     /// with the same name.
     DropCollection { id: CollectionId },

@@ -34,6 +34,7 @@ pub use members::{Coordinator, Group, RemovedGroup, RemovedWorker, Worker};
 pub use rejection::CommandRejection;
 pub use restore::{PendingRestore, RestorePlan, RestoreRecord, RestoredClusterSettings, RestoredGroup};
 
+use self::embedding::reembed::ReembedJob;
 use crate::moves::MoveJob;
 use crate::rebalance::{RebalanceRun, ScheduleState};
 use atoll_proto::api::api_key::KeyId;
@@ -146,6 +147,19 @@ pub struct Collection {
     /// full copy in every group.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub copies: BTreeMap<GroupId, ReferenceCopyState>,
+    /// The name that re-embedding has given the collection's tables.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub table: Option<CollectionName>,
+    /// The re-embedding job in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reembed: Option<Box<ReembedJob>>,
+}
+
+impl Collection {
+    /// Returns the name of the collection's tables, which is also its name in the agents' reports.
+    pub fn table_name(&self) -> &CollectionName {
+        self.table.as_ref().unwrap_or(&self.name)
+    }
 }
 
 /// The current owner of a shard.

@@ -1,11 +1,12 @@
 //! Read-only queries on the catalog.
 
+use super::embedding::reembed::ReembedState;
 use super::{Catalog, Collection, Group, Worker};
 use crate::moves::{MoveJob, MoveSide};
 use crate::rebalance::ShardMove;
 use atoll_proto::api::admin::GroupState;
 use atoll_proto::api::collection::CollectionState;
-use atoll_proto::internal::agent::{DesiredCollection, DesiredShard, DesiredState, WorkerRegistration};
+use atoll_proto::internal::agent::{DesiredCollection, DesiredShard, DesiredState, Mirror, WorkerRegistration};
 use atoll_proto::internal::moves::MoveSpec;
 use atoll_proto::types::limits::MAX_MOVES_PER_GROUP;
 use atoll_proto::{CollectionId, CollectionName, Distribution, GroupId, MoveId, WorkerId, WorkerName};
@@ -65,32 +66,47 @@ impl Catalog {
         let shards =
             owned.map(|(shard, placement)| DesiredShard { shard: *shard, generation: placement.generation }).collect();
 
-        Some(DesiredState {
+        let mut desired = DesiredState {
             cluster_id: cluster.id.clone(),
             catalog_version: self.version,
             group,
             shards,
             spread_namespaces: self.spread_namespaces(),
-            collections: self.desired_collections(group, |state| state != CollectionState::Dropping),
-            dropping: self.desired_collections(group, |state| state == CollectionState::Dropping),
+            collections: Vec::new(),
+            dropping: Vec::new(),
+            mirrors: Vec::new(),
             moves: self.open_moves(group),
             catalog: None,
             sql_logins: self.sql_logins.clone(),
-        })
+        };
+
+        for (id, collection) in &self.collections {
+            self.add_desired_tables(&mut desired, *id, collection);
+        }
+        Some(desired)
     }
 
-    /// Returns the collections in the selected states, with the settings that apply to a group.
-    fn desired_collections(&self, group: GroupId, includes: fn(CollectionState) -> bool) -> Vec<DesiredCollection> {
-        self.collections
-            .iter()
-            .filter(|(_, collection)| includes(collection.state))
-            .map(|(id, collection)| DesiredCollection {
-                id: *id,
-                name: collection.name.clone(),
-                settings: self.settings_for_group(&collection.settings, group),
-                reindex_epoch: collection.reindex_epoch,
-            })
-            .collect()
+    /// Adds a collection, and the other tables of its re-embedding job, with the settings that apply to
+    /// the group.
+    fn add_desired_tables(&self, desired: &mut DesiredState, id: CollectionId, collection: &Collection) {
+        let is_dropping = collection.state == CollectionState::Dropping;
+        let mut tables = vec![(id, collection.table_name(), &collection.settings, is_dropping)];
+
+        if let Some(job) = &collection.reembed {
+            let other = &job.other;
+            tables.push((other.id, &other.name, &other.settings, is_dropping || job.state != ReembedState::Building));
+            if job.state != ReembedState::Switched {
+                desired.mirrors.push(Mirror { source: id, target: other.id });
+            }
+        }
+
+        for (id, name, settings, is_dropping) in tables {
+            let settings = self.settings_for_group(settings, desired.group);
+            let table = DesiredCollection { id, name: name.clone(), settings, reindex_epoch: collection.reindex_epoch };
+
+            let list = if is_dropping { &mut desired.dropping } else { &mut desired.collections };
+            list.push(table);
+        }
     }
 
     /// Returns the groups that can receive shards.
@@ -177,11 +193,13 @@ impl Catalog {
         }
 
         let collection = self.collection_blocking_moves()?;
-        Some(format!("collection {} is being created or changed on all servers", collection.name))
+        let change = if collection.reembed.is_some() { "re-embedded" } else { "created or changed on all servers" };
+        Some(format!("collection {} is being {change}", collection.name))
     }
 
     /// Returns an unconverged collection that moves must wait for. An agent does not rename a
-    /// shard's schema while it is applying table changes.
+    /// shard's schema while it is applying table changes. Moves also wait for a re-embedding job,
+    /// because they would not copy its triggers.
     ///
     /// A collection that is being dropped is ignored, because a move does not copy it. The source
     /// rejects the move of a shard that still has its table.
@@ -198,8 +216,9 @@ impl Catalog {
                 || !self.groups.first_key_value().is_some_and(is_leaving)
         };
 
-        let unconverged = self.unconverged_collections().map(|(_, collection)| collection);
-        unconverged.filter(|collection| collection.state != CollectionState::Dropping).find(blocks_moves)
+        let changing =
+            self.collections.values().filter(|collection| !collection.converged || collection.reembed.is_some());
+        changing.filter(|collection| collection.state != CollectionState::Dropping).find(blocks_moves)
     }
 
     /// Returns the collections whose last change may not have reached every server yet.

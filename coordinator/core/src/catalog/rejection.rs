@@ -91,6 +91,15 @@ pub enum CommandRejection {
     },
     #[error("collection {name} is being dropped; retry when the drop has finished")]
     BeingDropped { name: CollectionName },
+    #[error(
+        "collection {name} is being re-embedded; retry when that has finished, or run `atoll collection reembed \
+         {name} --cancel`"
+    )]
+    ReembedInProgress { name: CollectionName },
+    #[error("collection {name} already uses its new vectors; to go back, re-embed it again when the job has finished")]
+    ReembedSwitched { name: CollectionName },
+    #[error("{name} is the name of the tables of collection {collection}; choose another name, or retry")]
+    NameIsTable { name: CollectionName, collection: CollectionName },
     #[error("collection {name} does not exist; see GET /v1/collections")]
     NoSuchCollection { name: CollectionName },
     #[error("{name} is the name of a collection; choose another name for the alias, or drop the collection first")]

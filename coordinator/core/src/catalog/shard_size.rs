@@ -18,7 +18,7 @@ impl Catalog {
 
         let mut size = ShardSize::default();
         for collection in sharded {
-            let (rows, bytes) = table_size(&collection.name)?;
+            let (rows, bytes) = table_size(collection.table_name())?;
             size.rows += rows;
             size.bytes += bytes;
         }

@@ -69,7 +69,9 @@ pub fn plan_reconciliation(
         }
 
         // A blocked group needs no update, because its agent retries at each registration.
-        let is_blocked = |group: &GroupId| applied.get(group).is_some_and(|ack| ack.is_blocked(*id));
+        let is_blocked = |group: &GroupId| {
+            applied.get(group).is_some_and(|ack| collection.table_ids(*id).any(|id| ack.is_blocked(id)))
+        };
         lagging.extend(hosts.iter().copied().filter(is_blocked));
         if lagging.is_empty() {
             plan.converged.push((*id, collection.changed_at));

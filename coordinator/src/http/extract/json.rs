@@ -14,6 +14,7 @@ use atoll_fairness::memory::{self, MemoryError, Reservation};
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequest, Request};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -46,38 +47,42 @@ enum BodyReadError {
 impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T> {
     type Rejection = ApiError;
 
-    /// Reads the body within the request timeout, so that a slow client cannot hold a request
-    /// permit indefinitely. Fails as soon as the API key is removed.
     async fn from_request(request: Request, app: &AppState) -> ApiResult<Self> {
         if !is_json(request.headers()) {
             let detail = "the body must be application/json";
             return Err(Problem::new(ProblemCode::UnsupportedMediaType, detail).into());
         }
-        let client_timeout = client_timeout(request.headers(), app)?;
-        if content_length(request.headers()) > app.limits.body_bytes {
-            return Err(body_error(BodyReadError::TooLarge, app));
-        }
 
-        let deadline = Instant::now() + client_timeout.unwrap_or_else(|| default_timeout(app));
-        let (parts, body) = request.into_parts();
-        let caller = caller(&parts.extensions)?;
-        let read = tokio::select! {
-            biased;
-            read = timeout_at(deadline, read_body(body, app.limits.body_bytes)) => read,
-            () = wait_until_revoked(app, caller) => return Err(RequestError::ApiKeyInvalidated.into()),
-        };
-
-        let (raw, reservation) = match read {
-            Ok(Ok(read)) => read,
-            Ok(Err(error)) => return Err(body_error(error, app)),
-            Err(_) => {
-                let detail = "timed out reading the request body; X-Timeout-Ms sets the timeout";
-                return Err(Problem::new(ProblemCode::DeadlineExceeded, detail).into());
-            }
-        };
-
+        let (_, raw, reservation) = read_raw_body(request, app).await?;
         let value = parse(&raw)?;
         Ok(Self { value, raw, _reservation: reservation })
+    }
+}
+
+/// Reads the body within the request timeout, so that a slow client cannot hold a request permit
+/// indefinitely. Fails as soon as the API key is removed. The reservation covers the parsed body.
+pub(crate) async fn read_raw_body(request: Request, app: &AppState) -> ApiResult<(Parts, Bytes, Reservation)> {
+    let client_timeout = client_timeout(request.headers(), app)?;
+    if content_length(request.headers()) > app.limits.body_bytes {
+        return Err(body_error(BodyReadError::TooLarge, app));
+    }
+
+    let deadline = Instant::now() + client_timeout.unwrap_or_else(|| default_timeout(app));
+    let (parts, body) = request.into_parts();
+    let caller = caller(&parts.extensions)?;
+    let read = tokio::select! {
+        biased;
+        read = timeout_at(deadline, read_body(body, app.limits.body_bytes)) => read,
+        () = wait_until_revoked(app, caller) => return Err(RequestError::ApiKeyInvalidated.into()),
+    };
+
+    match read {
+        Ok(Ok((raw, reservation))) => Ok((parts, raw, reservation)),
+        Ok(Err(error)) => Err(body_error(error, app)),
+        Err(_) => {
+            let detail = "timed out reading the request body; X-Timeout-Ms sets the timeout";
+            Err(Problem::new(ProblemCode::DeadlineExceeded, detail).into())
+        }
     }
 }
 

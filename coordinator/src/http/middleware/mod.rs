@@ -7,6 +7,7 @@ pub(crate) mod admission;
 pub(crate) mod audit;
 mod decompression;
 mod permissions;
+pub(crate) mod reembed;
 mod unread_body;
 
 use super::extract::session_token;
@@ -33,6 +34,7 @@ use axum::response::{IntoResponse, Response};
 use decompression::decompress_request;
 use jiff::Timestamp;
 use permissions::required_access;
+use reembed::SwitchRetry;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use tracing::{Instrument, Span};
@@ -204,7 +206,10 @@ async fn admit_and_run(
     let request = decompress_request(request)?;
 
     let may_change_catalog = access == Some(KeyAccess::Admin) && !request.method().is_safe();
-    let mut response = next.run(request).await;
+    let mut response = match SwitchRetry::new(app, route, access, request.uri().path()) {
+        Some(retry) => Box::pin(retry.run(request, next)).await?,
+        None => next.run(request).await,
+    };
 
     if may_change_catalog && response.status().is_success() {
         app.node.wait_until_copied().await;

@@ -54,7 +54,9 @@ mod tests {
     use utoipa::openapi::path::{Operation, PathItem};
 
     /// The collection routes that do more than read or write entries.
-    const ADMIN_ROUTES: [(&str, &str); 5] = [
+    const ADMIN_ROUTES: [(&str, &str); 7] = [
+        ("POST", "/v1/collections/{c}/reembed"),
+        ("DELETE", "/v1/collections/{c}/reembed"),
         ("POST", "/v1/collections/{c}/reindex"),
         ("PUT", "/v1/collections/{c}"),
         ("PATCH", "/v1/collections/{c}"),

@@ -163,13 +163,13 @@ fn shard_input(
     let SearchContext { searcher, scope, search, .. } = context;
     let statistics = &searcher.statistics;
     let shard = scope.table_shard(&target.route);
-    let counted_rows = statistics.rows(shard, &scope.name, None);
+    let counted_rows = statistics.rows(shard, scope.collection.table_name(), None);
     let index = usable_index(context, shard, counted_rows.is_some());
 
     let (kind, mut rows) = match search_scope {
         SearchScope::Namespaces(names) => {
             let kind = if names.len() == 1 { ScopeKind::One } else { ScopeKind::List };
-            (kind, statistics.rows(shard, &scope.name, Some(names)))
+            (kind, statistics.rows(shard, scope.collection.table_name(), Some(names)))
         }
         SearchScope::Prefix(_) | SearchScope::All => (ScopeKind::Range, counted_rows),
     };
@@ -214,7 +214,8 @@ fn usable_index(context: &SearchContext<'_>, shard: Option<ShardId>, is_counted:
     let scope = context.scope;
     let is_resharded = |shard: ShardId| scope.routing.catalog.layout.resharded.contains_key(&shard);
     let is_uncounted_copy = !is_counted && shard.is_some_and(is_resharded);
-    let is_indexed = || is_uncounted_copy || context.searcher.statistics.has_hnsw_index(shard, &scope.name);
+    let is_indexed =
+        || is_uncounted_copy || context.searcher.statistics.has_hnsw_index(shard, scope.collection.table_name());
 
     match scope.collection.settings.index.kind {
         IndexKind::Quantized => UsableIndex::Quantized,

@@ -75,7 +75,8 @@ pub(super) fn respond(
     let total = plan.covered_shard_count() as u32;
 
     let has_all_matches = failures.is_empty() && !plan.shards().any(|shard| shard.fallback_timed_out);
-    let complete = has_all_matches && !plan.shards().any(|shard| shard.has_stale_statistics);
+    let may_lack_vectors = scope.collection.is_switching() && !context.is_keyword();
+    let complete = has_all_matches && !may_lack_vectors && !plan.shards().any(|shard| shard.has_stale_statistics);
     let short_reason = short_reason(hits.len(), search.k, has_all_matches, ranking.cut_by_score);
 
     let cache = match search.cache {

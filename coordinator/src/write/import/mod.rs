@@ -213,7 +213,7 @@ impl Importer {
             input_memory.resize(lines.buffered_bytes());
 
             // An import can outlast changes of the quota and of the shards.
-            let latest = scope.refresh(&self.routing_watch)?;
+            let latest = scope.refresh_across_reembed(&self.routing_watch)?;
 
             // Yield to other tasks. A few kilobytes can decompress to millions of lines, or to one
             // endless line, without any await that blocks.
@@ -322,27 +322,44 @@ impl Importer {
         pipeline.submit(ids, memory, commit).await
     }
 
-    /// Embeds the rows that omit their vector, and writes all rows but those whose text is rejected.
+    /// Embeds the rows that omit their vector, and writes all rows but those whose text is rejected. Starts
+    /// again if the collection switches to another model meanwhile.
     async fn commit_batch(
         &self,
         context: ImportContext<'_>,
-        line_numbers: Vec<u64>,
+        mut line_numbers: Vec<u64>,
         mut ids: Vec<EntryId>,
         mut rows: Vec<WriteRow>,
     ) -> Result<CommitOutcome, RequestError> {
         let omits_vectors = rows.iter().any(|row| row.vector.is_none());
-        let limit = EmbedLimit::Bulk(context.embedder_wait);
-        let rejected_texts = self.embedder.fill_vectors(context.scope, &ids, &mut rows, limit).await?;
-
+        let supplies_vectors = rows.iter().any(|row| matches!(row.vector, Some(Some(_))) || row.restored.is_some());
+        let mut scope = context.scope.clone();
         let mut rejected = Vec::new();
-        for RejectedText { row_index, problem } in rejected_texts.into_iter().rev() {
-            ids.remove(row_index);
-            rows.remove(row_index);
-            rejected.push(ImportFailure { line: line_numbers[row_index], problem });
-        }
 
-        let outcome = self.write_batch(context, &ids, &rows, omits_vectors).await?;
-        Ok(CommitOutcome { rejected, ..outcome })
+        loop {
+            let latest = scope.refresh_across_reembed(&self.routing_watch)?;
+            if latest.collection_id() != scope.collection_id() && !supplies_vectors {
+                scope = latest;
+            }
+
+            let limit = EmbedLimit::Bulk(context.embedder_wait);
+            let rejected_texts = self.embedder.fill_vectors(&scope, &ids, &mut rows, limit).await?;
+            for RejectedText { row_index, problem } in rejected_texts.into_iter().rev() {
+                ids.remove(row_index);
+                rows.remove(row_index);
+                rejected.push(ImportFailure { line: line_numbers.remove(row_index), problem });
+            }
+
+            match self.write_batch(ImportContext { scope: &scope, ..context }, &ids, &rows, omits_vectors).await {
+                Err(RequestError::Reembedded(_)) if !supplies_vectors => {}
+                outcome => return Ok(CommitOutcome { rejected, ..outcome? }),
+            }
+
+            for row in rows.iter_mut().filter(|row| row.embedding_digest.is_some()) {
+                row.vector = None;
+                row.embedding_digest = None;
+            }
+        }
     }
 
     /// Writes rows whose vectors are complete. `omits_vectors` is true if the input omitted some.
@@ -364,7 +381,8 @@ impl Importer {
         // The import may have outlived its routing snapshot and the collection's settings.
         // `refresh` also fails if the collection was dropped or recreated.
         let scope = &mut original.refresh(&self.routing_watch)?;
-        if omits_vectors && scope.collection.settings.embedder != original.collection.settings.embedder {
+        let (before, after) = (&original.collection.settings, &scope.collection.settings);
+        if omits_vectors && (before.embedder != after.embedder || before.model != after.model) {
             return Err(RequestError::invalid("", "the collection's embedder has changed; run the import again"));
         }
 

@@ -21,6 +21,7 @@ const UNMET_PREREQUISITES: &[(&str, &str)] = &[
     ("admin_failover", "standby"),
     ("archive_create_restore_point", "archive"),
     ("archive_start_backups", "archive"),
+    ("collections_start_reembed", "embedder"),
 ];
 
 /// The request that the API page shows for an operation.

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod real_models;
+mod reembed;
 
 use cluster_tests::api::entries::{entry_path, statuses};
 use cluster_tests::api::keys;

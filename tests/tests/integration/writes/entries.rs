@@ -39,8 +39,8 @@ async fn collections_are_created_updated_and_dropped() {
         created,
         json!({"name": "papers", "state": "active", "dimensions": 3, "metric": "l2", "vector_type": "float32",
                "distribution": "hash", "durability": "quorum", "index": {"kind": "quantized", "profile": "balanced"},
-               "text_index": null, "embedder": null, "ttl_seconds": null, "namespace_quota": null,
-               "text_index_status": null})
+               "text_index": null, "embedder": null, "model": null, "ttl_seconds": null, "namespace_quota": null,
+               "text_index_status": null, "table": null, "reembed": null})
     );
     assert_eq!(
         definition(client.put(path, &settings).await.expect(200).json()),

@@ -1,6 +1,7 @@
 //! Compares a table's actual definition with its specification. This module does no I/O.
 
 use crate::schema::sql::definitions::{ActualIndex, ActualTable, DriftRepair};
+use crate::schema::sql::mirror;
 use crate::schema::sql::table_spec::{IndexSpec, TableSpec};
 use atoll_proto::internal::server_issue::IssueKind;
 
@@ -109,6 +110,7 @@ impl TableComparison<'_> {
         }
 
         let foreign = actual.triggers.keys().filter(|name| self.spec.triggers.iter().all(|ours| ours.name != *name));
+        let foreign = foreign.filter(|name| !mirror::TRIGGERS.contains(&name.as_str()));
         let triggers: Vec<String> = foreign.map(|name| format!("trigger {name}")).collect();
         for object in triggers.iter().chain(&actual.foreign_objects) {
             let difference = format!("has the {object}, which Atoll did not create and which can alter its requests");

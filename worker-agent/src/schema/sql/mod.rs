@@ -7,6 +7,7 @@ pub mod definitions;
 pub mod existing;
 pub mod expired_rows;
 pub mod foreign_objects;
+pub mod mirror;
 pub mod move_records;
 pub mod namespace_directory;
 pub mod orphans;

@@ -7,7 +7,7 @@ use crate::postgres::quoting::qualified;
 use crate::postgres::session::PgSession;
 use crate::schema::blocked::TableFailure;
 use crate::schema::plan::{SchemaPlan, SchemaStep};
-use crate::schema::sql::{ddl, orphans};
+use crate::schema::sql::{ddl, mirror, orphans};
 use atoll_proto::error_chain;
 
 /// The most creation steps in one transaction. The limit balances the number of commits against the
@@ -79,6 +79,8 @@ async fn execute_steps(session: &PgSession, schema: &str, steps: &[SchemaStep]) 
         SchemaStep::CreateSchema | SchemaStep::MarkEmptied => format!("provision the schema `{schema}`"),
         SchemaStep::CreateTable(_) => format!("create the table {schema}.{name}"),
         SchemaStep::SetDurability { .. } => format!("change the durability of the table {schema}.{name}"),
+        SchemaStep::CreateMirror { .. } => format!("start to mirror the table {schema}.{name}"),
+        SchemaStep::StopMirror(_) => format!("stop mirroring the table {schema}.{name}"),
         SchemaStep::ReplaceTable(_) | SchemaStep::DropTable(_) => format!("drop the table {schema}.{name}"),
     };
 
@@ -94,7 +96,9 @@ async fn execute_steps(session: &PgSession, schema: &str, steps: &[SchemaStep]) 
 fn cancel_policy(step: &SchemaStep) -> Option<CancelPolicy> {
     match step {
         SchemaStep::CreateSchema | SchemaStep::MarkEmptied | SchemaStep::CreateTable(_) => None,
-        SchemaStep::SetDurability { .. } => Some(CancelPolicy::Agent),
+        SchemaStep::SetDurability { .. } | SchemaStep::CreateMirror { .. } | SchemaStep::StopMirror(_) => {
+            Some(CancelPolicy::Agent)
+        }
         SchemaStep::ReplaceTable(_) | SchemaStep::DropTable(_) => Some(CancelPolicy::AgentAndCoordinators),
     }
 }
@@ -108,6 +112,8 @@ fn step_sql(schema: &str, step: &SchemaStep) -> String {
             ddl::drop_table(schema, &collection.name) + &ddl::create_table(schema, collection)
         }
         SchemaStep::SetDurability { collection, logged } => ddl::set_durability(schema, collection, *logged),
+        SchemaStep::CreateMirror { source, target } => mirror::create(schema, source, target),
+        SchemaStep::StopMirror(source) => mirror::stop(schema, source),
         SchemaStep::DropTable(collection) => ddl::drop_table(schema, collection),
     }
 }

@@ -372,6 +372,7 @@ pub(crate) fn desired_state(
         shards: (0..3).map(|shard| DesiredShard { shard: ShardId(shard), generation: Generation(1) }).collect(),
         collections,
         dropping,
+        mirrors: Vec::new(),
         moves: Vec::new(),
         sql_logins: Default::default(),
         spread_namespaces: Default::default(),

@@ -1,6 +1,7 @@
 //! `atoll collection`: creates, updates, lists, shows, reindexes and drops collections.
 
 use super::index_status;
+use super::reembed::{self, ReembedArgs};
 use crate::commands::confirm::Confirmation;
 use crate::commands::one_of;
 use crate::output::error::CommandError;
@@ -78,6 +79,8 @@ pub(crate) enum CollectionCommand {
         #[arg(long)]
         wait: bool,
     },
+    /// Recompute a collection's vectors with another embedder, while it serves requests.
+    Reembed(ReembedArgs),
     /// Drop a collection and permanently delete all its entries.
     #[command(visible_alias = "delete")]
     Drop {
@@ -272,6 +275,7 @@ impl CollectionCommand {
                 client.get_collection(&args.name).await?;
                 args.run(client, output).await
             }
+            Self::Reembed(args) => args.run(client, output).await,
             Self::List => {
                 let response = client.get("/v1/collections").await?;
                 output.print_response(&response, |list: CollectionList| format_collections(&list.collections))
@@ -382,6 +386,12 @@ fn format_details(info: &CollectionInfo) -> String {
     if let Some(model) = &info.settings.model {
         text.push_str(&format!("\nmodel             {model}"));
     }
+    if let Some(job) = &info.reembed {
+        text.push_str(&format!("\nre-embedding      with {}: {}", job.embedder, reembed::describe(&job.progress)));
+    }
+    if let Some(table) = &info.table {
+        text.push_str(&format!("\nSQL table         {table}"));
+    }
     if let Some(NamespaceQuota { entries, bytes }) = info.settings.namespace_quota {
         let size = or_dash(bytes.map(|bytes| format_bytes(bytes.get())));
         text.push_str(&format!("\nnamespace quota   entries {}, size {size}", or_dash(entries)));
@@ -473,6 +483,8 @@ mod tests {
             bytes: None,
             index_status: Default::default(),
             text_index_status: None,
+            table: None,
+            reembed: None,
         };
         let existing_json = serde_json::to_string(&info).unwrap();
         assert_eq!(sent_settings(&[], 200, &existing_json).await, settings);

@@ -14,6 +14,7 @@ pub(crate) mod namespace;
 mod query_text;
 pub(crate) mod recall;
 mod recency;
+mod reembed;
 pub(crate) mod restore;
 mod restore_catalog;
 mod scope;

@@ -12,6 +12,7 @@ mod replication;
 mod reshard;
 mod schedule;
 
+use super::embedding::reembed::ReembedState;
 use super::events::Baseline;
 use super::{
     Catalog, CatalogCommand, ClusterParameters, Collection, CommandEnvelope, CommandOutcome, CommandRejection,
@@ -119,6 +120,7 @@ impl Catalog {
                 self.update_collection(version, id, &expected, settings)
             }
             CatalogCommand::ReindexCollection { id } => self.reindex_collection(version, id),
+            CatalogCommand::Reembed { step } => self.apply_reembed_step(version, step),
             CatalogCommand::DropCollection { id } => self.drop_collection(version, id),
             CatalogCommand::PutAlias { name, collection } => self.put_alias(name, collection),
             CatalogCommand::RemoveAlias { name } => self.remove_alias(&name),
@@ -382,6 +384,10 @@ impl Catalog {
             return CommandOutcome::Rejected(CommandRejection::NameIsAlias { name, collection });
         }
 
+        if let Some(owner) = self.table_owner(&name).filter(|owner| owner.name != name) {
+            return CommandOutcome::Rejected(CommandRejection::NameIsTable { name, collection: owner.name.clone() });
+        }
+
         let blocker = self.check_collections_mutable();
         let Some((id, existing)) = self.collections.iter_mut().find(|(_, existing)| existing.name == name) else {
             return match blocker {
@@ -403,6 +409,9 @@ impl Catalog {
         }
 
         if existing.settings != settings {
+            if existing.reembed.is_some() {
+                return CommandOutcome::Rejected(CommandRejection::ReembedInProgress { name });
+            }
             if let Some(rejection) = blocker {
                 return CommandOutcome::Rejected(rejection);
             }
@@ -430,6 +439,8 @@ impl Catalog {
             converged: false,
             reindex_epoch: 0,
             copies: BTreeMap::new(),
+            table: None,
+            reembed: None,
         };
 
         self.collections.insert(id, collection);
@@ -498,6 +509,7 @@ impl Catalog {
             CollectionState::Creating | CollectionState::Active => {
                 collection.state = CollectionState::Active;
                 collection.converged = true;
+                collection.reembed.take_if(|job| job.state == ReembedState::Cancelling);
             }
         }
         CommandOutcome::Done

@@ -201,7 +201,7 @@ impl Catalog {
     }
 
     /// Returns a rejection if a restore or a move in progress prevents changes to collections.
-    pub(super) fn check_collections_mutable(&self) -> Option<CommandRejection> {
+    pub(in crate::catalog) fn check_collections_mutable(&self) -> Option<CommandRejection> {
         if let Some(rejection) = self.check_not_restoring() {
             return Some(rejection);
         }

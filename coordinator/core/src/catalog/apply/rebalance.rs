@@ -255,6 +255,9 @@ fn skip_reason(rejection: &CommandRejection) -> MoveSkipReason {
         | CommandRejection::GroupMismatch { .. }
         | CommandRejection::SettingsConflict { .. }
         | CommandRejection::BeingDropped { .. }
+        | CommandRejection::ReembedInProgress { .. }
+        | CommandRejection::ReembedSwitched { .. }
+        | CommandRejection::NameIsTable { .. }
         | CommandRejection::NoSuchCollection { .. }
         | CommandRejection::NameIsCollection { .. }
         | CommandRejection::NameIsAlias { .. }

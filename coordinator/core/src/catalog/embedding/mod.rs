@@ -1,5 +1,7 @@
 //! The rules that keep the vectors of a collection comparable: it records their model, and a change of
-//! its settings cannot replace that model unnoticed.
+//! its settings cannot replace that model unnoticed. [`reembed`] replaces it together with the vectors.
+
+pub mod reembed;
 
 use atoll_proto::CollectionSettings;
 

@@ -249,10 +249,19 @@ impl Baseline {
         for (id, collection) in &after.collections {
             let name = &collection.name;
             let Some(before) = self.collections.get(id) else {
-                events.info(kind, format!("collection {name} was created"));
+                // The switch of a re-embedding job gives the collection a new ID.
+                let change = if collection.is_switching() { "switched to its new vectors" } else { "was created" };
+                events.info(kind, format!("collection {name} {change}"));
                 continue;
             };
 
+            match (&before.reembed, &collection.reembed) {
+                (None, Some(_)) => events.info(kind, format!("re-embedding of collection {name} started")),
+                (Some(_), None) if !before.is_switching() => {
+                    events.info(kind, format!("re-embedding of collection {name} was cancelled"));
+                }
+                (Some(_), _) | (None, None) => {}
+            }
             if collection.settings != before.settings {
                 let settings = changed_settings(&before.settings, &collection.settings).join(", ");
                 events.info(kind, format!("the settings of collection {name} were changed: {settings}"));

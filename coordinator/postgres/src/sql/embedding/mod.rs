@@ -1,4 +1,6 @@
-//! Reads the vectors that an embedder has computed, so that a write can reuse them.
+//! Reads the vectors that an embedder has computed, so that a write can reuse them. `reembed` replaces them.
+
+pub mod reembed;
 
 use super::read::{by_id_sql, get_settings};
 use super::{ShardTable, row};

@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Default timeout for applying a schema change on all servers.
-const DEFAULT_DDL_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const DEFAULT_DDL_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -335,7 +335,11 @@ async fn wait_until_applied(
 }
 
 /// Describes a collection. Fetches current totals, and uses cached ones for unresponsive agents.
-async fn fresh_info(app: &AppState, name: &CollectionName, options: &RequestOptions) -> ApiResult<CollectionInfo> {
+pub(super) async fn fresh_info(
+    app: &AppState,
+    name: &CollectionName,
+    options: &RequestOptions,
+) -> ApiResult<CollectionInfo> {
     let routing = app.node.routing_table();
     let collection = routing.collection(routing.catalog.resolve_alias(name)).ok_or_else(|| not_found(name))?;
 
@@ -361,9 +365,11 @@ fn collection_info(collection: &Collection, totals: CollectionTotals, options: &
         bytes: visible.map(|totals| totals.bytes),
         index_status: redact(totals.index_status()),
         text_index_status: totals.text_index.map(redact),
+        table: collection.table.clone(),
+        reembed: collection.reembed_status().filter(|_| options.grant.covers(AccessScope::All)),
     }
 }
 
-fn not_found(name: &CollectionName) -> Problem {
+pub(super) fn not_found(name: &CollectionName) -> Problem {
     crate::routing::error::RequestError::CollectionNotFound(name.clone()).to_problem()
 }

@@ -4,6 +4,7 @@ use crate::http::extract::json::{Json, JsonBody};
 use crate::http::extract::request_options::{EntryWriteOptions, RequestOptions, if_none_match_contains};
 use crate::http::extract::session_token;
 use crate::http::extract::uri::{EntryPath, PathParams, QueryParams};
+use crate::http::middleware::reembed::PartlyFailed;
 use crate::http::problem::{ApiError, ApiResult};
 use crate::http::response_body::read_response;
 use crate::http::state::AppState;
@@ -19,6 +20,7 @@ use atoll_proto::api::entry::{
 use atoll_proto::api::search::Consistency;
 use atoll_proto::api::update::{UpdateEntriesRequest, UpdateResponse};
 use atoll_proto::{CollectionName, ETag, EntryKey, Namespace};
+use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -295,7 +297,10 @@ fn batch_response(app: &AppState, result: WriteResponse, options: &WriteOptions)
     record_write_metrics(app, &result.results);
 
     let status = if result.failed == 0 { StatusCode::OK } else { StatusCode::MULTI_STATUS };
-    with_session_token(options, (status, Json(result)))
+    let mut problems = result.results.iter().filter_map(|entry| entry.problem.as_ref());
+    let partly_failed = problems.any(|problem| problem.status >= 500).then_some(Extension(PartlyFailed));
+
+    with_session_token(options, (status, partly_failed, Json(result)))
 }
 
 fn single_write_response(

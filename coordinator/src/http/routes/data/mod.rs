@@ -7,4 +7,5 @@ pub(crate) mod entries;
 pub(crate) mod import_export;
 pub(crate) mod namespaces;
 pub(crate) mod recall;
+pub(crate) mod reembed;
 pub(crate) mod search;

@@ -48,7 +48,7 @@ begin
 
     for source in
         select * from jsonb_to_recordset(plan -> 'tables')
-                   as (name text, server text, "group" text, schema text, collection text, vector_type text)
+                   as (name text, server text, "group" text, schema text, remote_table text, vector_type text)
     loop
         -- The view gives `value` this database's collation. A different one here keeps postgres_fdw from
         -- comparing values on the worker. The vector has no dimensions, so that a view can outlive its collection.
@@ -59,7 +59,7 @@ begin
                 expires_at timestamptz, ttl_seconds bigint %s
             ) server %I options (schema_name %L, table_name %L)
         $ddl$, table_schema, source.name, ', embedding ' || vector_schema || '.' || quote_ident(source.vector_type),
-               source.server, source.schema, source.collection);
+               source.server, source.schema, source.remote_table);
 
         begin
             execute format('select from %I.%I limit 1', table_schema, source.name);
@@ -83,7 +83,7 @@ begin
             when undefined_table or invalid_schema_name or insufficient_privilege then
                 raise object_not_in_prerequisite_state using
                     message = format('cannot read %s.%s on group %s: %s',
-                                     source.schema, source.collection, source."group", sqlerrm),
+                                     source.schema, source.remote_table, source."group", sqlerrm),
                     hint = 'check `atoll doctor`, and try again';
         end;
     end loop;

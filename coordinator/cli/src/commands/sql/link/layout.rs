@@ -23,6 +23,8 @@ pub(super) struct Layout {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LinkedCollection {
     pub(super) name: CollectionName,
+    /// The name of its tables on the workers.
+    table: CollectionName,
     distribution: Distribution,
     /// The name of the pgvector type, or `None` if the collection has no vectors.
     vector_type: Option<&'static str>,
@@ -62,6 +64,7 @@ struct ForeignTable<'a> {
     group: &'a str,
     schema: &'a str,
     collection: &'a CollectionName,
+    remote_table: &'a CollectionName,
     vector_type: Option<&'static str>,
 }
 
@@ -73,6 +76,7 @@ impl Layout {
 
         let active = list.collections.into_iter().filter(|collection| collection.state == CollectionState::Active);
         let collections = active.map(|collection| LinkedCollection {
+            table: collection.table.unwrap_or_else(|| collection.name.clone()),
             name: collection.name,
             distribution: collection.settings.distribution,
             vector_type: collection.settings.dimensions.map(|_| type_name(collection.settings.vector_type)),
@@ -102,7 +106,7 @@ impl Layout {
         }
 
         let mut tables = Vec::new();
-        for LinkedCollection { name: collection, distribution, vector_type } in &self.collections {
+        for LinkedCollection { name: collection, table, distribution, vector_type } in &self.collections {
             let sources: Vec<(String, &SqlShard)> = match distribution {
                 Distribution::Hash => self.shards.iter().map(|shard| (format!("s{}", shard.shard), shard)).collect(),
                 Distribution::Reference => vec![("reference".to_owned(), &self.reference)],
@@ -114,6 +118,7 @@ impl Layout {
                 group: &source.group,
                 schema: &source.schema,
                 collection,
+                remote_table: table,
                 vector_type: *vector_type,
             }));
         }
