@@ -1,6 +1,6 @@
 // The client, with the operations on collections and aliases.
 
-import { segment } from "./arguments.ts";
+import { query, segment } from "./arguments.ts";
 import { Collection } from "./collection.ts";
 import { encodeFields, invalid } from "./encode.ts";
 import { ConflictError, unlessMissing } from "./errors.ts";
@@ -10,6 +10,7 @@ import type {
   CollectionSettings,
   CreateCollectionOptions,
   Metadata,
+  UpdateCollectionOptions,
 } from "./inputs.ts";
 import { collectionPath } from "./reader.ts";
 import type { Alias, CollectionInfo } from "./results.ts";
@@ -79,9 +80,11 @@ export class AtollClient {
   /** Changes the given settings and keeps the others. Null removes an optional setting. */
   async updateCollection(
     name: string,
-    { signal, ...changes }: CollectionSettings & CallOptions,
+    { force, signal, ...changes }: UpdateCollectionOptions,
   ): Promise<CollectionInfo> {
-    return this.#change("PATCH", collectionPath(name), signal, expandSettings(changes));
+    const path = collectionPath(name) + query({ force: force || undefined });
+
+    return this.#change("PATCH", path, signal, expandSettings(changes));
   }
 
   /** Drops a collection with all its entries, if it exists. */

@@ -38,7 +38,7 @@ export type MergePatch<T> = T extends readonly unknown[]
     : T;
 
 export interface CollectionSettings {
-  /** Without dimensions, the collection has no vectors. */
+  /** Defaults to the size of the embedder's vectors. Without either, there are no vectors. */
   dimensions?: number | null;
   metric?: "cosine" | "l2" | "dot";
   vectorType?: "float32" | "float16";
@@ -48,6 +48,8 @@ export interface CollectionSettings {
   /** `"english"` is short for `{ language: "english" }`, and `true` selects the defaults. */
   textIndex?: boolean | string | TextIndexSettings | null;
   embedder?: string | null;
+  /** The model of the stored vectors. An embedder sets it. */
+  model?: string | null;
   ttlSeconds?: number | null;
   namespaceQuota?: { entries?: number | null; bytes?: number | null } | null;
 }
@@ -68,6 +70,11 @@ export interface TextIndexSettings {
 export interface CreateCollectionOptions extends CollectionSettings, CallOptions {
   /** Accepts an existing collection that has the given settings. */
   ifNotExists?: boolean;
+}
+
+export interface UpdateCollectionOptions extends CollectionSettings, CallOptions {
+  /** Allows a change of the model, although the stored vectors are not recomputed. */
+  force?: boolean;
 }
 
 export interface EntryFields<M = Metadata> {

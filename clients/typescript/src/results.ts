@@ -109,6 +109,8 @@ export interface SearchResult<M = Metadata, I extends SearchInclude = DefaultInc
   mode: "vector" | "keyword" | "hybrid";
   /** False if a shard or a ranking is missing or approximate. */
   complete: boolean;
+  /** The embedder's failure, if a `partial` hybrid search returned only its keyword ranking. */
+  embedderError: string | null;
   shortReason: "fewer_matches" | "min_score" | "deadline" | null;
   coverage: { shards: { total: number; ok: number; failed: number }; failures: ShardFailure[] };
   plan: Plan;
