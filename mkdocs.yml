@@ -12,7 +12,7 @@ validation:
   anchors: warn
 
 exclude_docs: |
-  /requirements.txt
+  /requirements*.txt
   /test-tutorials
   *.py
   __pycache__/

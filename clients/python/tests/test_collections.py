@@ -109,7 +109,7 @@ def test_readme_example_finds_the_entry_in_8_lines(
 ) -> None:
     code = re.findall(r"```python\n(.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)[0]
     assert len(code.splitlines()) <= 8
-    assert not atoll_client.collection_exists("notes"), "the test would drop an existing collection"
+    assert not atoll_client.collection_exists("memos"), "the test would drop an existing collection"
     environment = {**os.environ, "ATOLL_URL": atoll_url}
     try:
         output = subprocess.check_output(
@@ -119,5 +119,5 @@ def test_readme_example_finds_the_entry_in_8_lines(
             text=True,
         )
     finally:
-        atoll_client.delete_collection("notes")
+        atoll_client.delete_collection("memos")
     assert output == "n2 The train leaves at six\n"

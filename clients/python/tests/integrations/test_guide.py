@@ -23,7 +23,7 @@ def test_example_prints_its_comment(
 ) -> None:
     monkeypatch.setenv("ATOLL_URL", atoll_url)
     script = tmp_path / "example.py"
-    script.write_text((SETUP + EXAMPLES[position]).replace('"docs"', repr(collection_name)))
+    script.write_text((SETUP + EXAMPLES[position]).replace('"library"', repr(collection_name)))
     runpy.run_path(str(script))
     [expected] = re.findall(r"^print\(.*  # (.*)$", EXAMPLES[position], re.MULTILINE)
     assert capsys.readouterr().out.strip() == expected
