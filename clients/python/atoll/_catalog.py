@@ -53,11 +53,14 @@ class CatalogOperations:
             yield from self._change("PUT", existing.name, current)
 
     def update_collection(
-        self, name: str, **changes: Unpack[CollectionSettings]
+        self, name: str, *, force: bool = False, **changes: Unpack[CollectionSettings]
     ) -> Operation[CollectionInfo]:
-        """Changes the given settings and keeps the others."""
+        """Changes the given settings and keeps the others.
+
+        `force` allows another embedding model. The stored vectors are not computed again.
+        """
         check_names("update_collection", changes, CollectionSettings)
-        return (yield from self._change("PATCH", name, changes))
+        return (yield from self._change("PATCH", name, changes, force))
 
     def delete_collection(self, name: str) -> Operation[None]:
         """Drops a collection with all its entries, if it exists."""
@@ -84,12 +87,11 @@ class CatalogOperations:
         return None if body is None or body["state"] == "dropping" else decode_collection(body)
 
     def _change(
-        self, method: str, name: str, settings: Mapping[str, Any]
+        self, method: str, name: str, settings: Mapping[str, Any], force: bool = False
     ) -> Operation[CollectionInfo]:
         body = _encode_settings(settings)
-        reply = yield from self.session.request(
-            method, path("collections", name), body, is_change=True
-        )
+        target = path("collections", name) + ("?force=true" if force else "")
+        reply = yield from self.session.request(method, target, body, is_change=True)
         return decode_collection(reply)
 
     def _delete(self, target: str, missing_code: str) -> Operation[None]:

@@ -51,6 +51,7 @@ class CollectionSettings(TypedDict, total=False):
     index: Mapping[str, str | None]
     text_index: bool | str | TextIndex | None
     embedder: str | None
+    model: str | None
     ttl_seconds: int | None
     namespace_quota: Mapping[str, int | None] | None
 

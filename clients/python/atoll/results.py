@@ -24,12 +24,14 @@ class CollectionInfo:
     index: dict[str, str]
     text_index: dict[str, Any] | None
     embedder: str | None
+    model: str | None
     ttl_seconds: int | None
     namespace_quota: dict[str, int] | None
     entries: int | None
     bytes: int | None
     index_status: dict[str, Any] | None
     text_index_status: dict[str, Any] | None
+    reembed: dict[str, Any] | None
 
 
 @dataclass(frozen=True)
@@ -94,11 +96,15 @@ class Hit:
 
 @dataclass(frozen=True)
 class SearchResult:
-    """A search's hits, best first. Iterate over it or index it like a list."""
+    """A search's hits, best first. Iterate over it or index it like a list.
+
+    `embedder_error` is set if a hybrid search with `partial` has fallen back to keywords.
+    """
 
     hits: list[Hit]
     mode: Literal["vector", "keyword", "hybrid"]
     complete: bool
+    embedder_error: str | None
     short_reason: Literal["fewer_matches", "min_score", "deadline"] | None
     cache: Literal["hit", "miss", "bypass"]
     coverage: dict[str, Any] = field(repr=False)

@@ -11,6 +11,7 @@ import pytest
 import atoll
 
 from .conftest import REPOSITORY
+from .embedding import DIMENSIONS
 from .support import Connect
 
 
@@ -72,6 +73,19 @@ def test_text_index_takes_a_boolean(connect: Connect, atoll_url: str, collection
     client.create_collection(name, text_index=True, exist_ok=True)
     assert client.update_collection(name, text_index=False).text_index is None
     assert client.update_collection(name, text_index=True).text_index == text_index
+
+
+def test_embedder_sets_the_model_and_a_change_needs_force(
+    connect: Connect, atoll_url: str, collection_name: str
+) -> None:
+    client, name = connect(atoll_url), collection_name
+    client.create_collection(name, embedder="topics")
+    info = client.create_collection(name, embedder="topics", exist_ok=True).info()
+    assert (info.dimensions, info.model) == (DIMENSIONS, "topics")
+
+    with pytest.raises(atoll.ConflictError):
+        client.update_collection(name, embedder=None, model="other")
+    assert client.update_collection(name, embedder=None, model="other", force=True).model == "other"
 
 
 def test_full_namespace_raises_its_own_error(

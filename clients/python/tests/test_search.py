@@ -7,6 +7,8 @@ import pytest
 import atoll
 from atoll import Collection, Field
 
+from .embedding import UNAVAILABLE_TEXT
+
 
 def test_server_chooses_the_mode(notes: Collection, namespace: str) -> None:
     assert notes.search("tea", namespace=namespace).mode == "keyword"
@@ -60,3 +62,15 @@ def test_count_by_returns_the_most_common_values(notes: Collection, namespace: s
 def test_filter_shorthand_is_rejected_with_the_right_filter(notes: Collection) -> None:
     with pytest.raises(atoll.InvalidRequestError, match=r'"field":"metadata\.source","eq":"a\.md"'):
         notes.search("tea", namespace="ada", filter={"source": "a.md"})
+
+
+def test_partial_search_falls_back_to_keywords(
+    atoll_client: atoll.Client, collection_name: str
+) -> None:
+    notes = atoll_client.create_collection(collection_name, embedder="topics", text_index=True)
+    notes.put("ada", "k", "tea")
+    assert notes.search("tea", namespace="ada").embedder_error is None
+
+    result = notes.search(UNAVAILABLE_TEXT, namespace="ada", partial={"allow": True})
+    assert result.embedder_error and not result.complete
+    assert [hit.key for hit in result] == ["k"]
