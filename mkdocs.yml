@@ -56,6 +56,7 @@ nav:
   - Home: index.md
   - Tutorials:
       - tutorial/first-search.md
+      - tutorial/question-answering.md
       - tutorial/docker-cluster.md
       - tutorial/rebalance.md
       - tutorial/failover.md
