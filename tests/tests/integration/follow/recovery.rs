@@ -22,6 +22,24 @@ async fn follower_recovers_without_losing_a_change() {
     fixture.finish(&[]).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_write_is_repaired_although_the_follower_was_killed_again() {
+    let fixture = Fixture::start(ClusterOptions::new("follow_late_write")).await;
+    fixture.create_followable_table("docs", 20).await;
+
+    let follower = catch_up(&fixture).await;
+    fixture.sql("update docs set content = 'newer' where id = 10").await;
+    fixture.wait_until_equal("docs").await;
+    fixture.wait_for_slot("docs").await;
+    drop(follower);
+
+    // This write stands for a request of an earlier follower that commits only now.
+    fixture.put("docs", "t1", "10").await;
+    catch_up(&fixture).await.stop().await;
+
+    fixture.finish(&[]).await;
+}
+
 /// Starts a follower, runs `statement`, and kills the follower when it reaches the failpoint.
 async fn kill_at(fixture: &Fixture, failpoint: &str, statement: &str) {
     let path = fixture.cluster.scratch_dir().join(failpoint);

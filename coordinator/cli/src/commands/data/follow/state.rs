@@ -13,6 +13,8 @@ pub(super) struct State {
     pub(super) needs_copy: bool,
     /// The key of the last row that the pending copy has written. `None` at the table's start.
     pub(super) copied_to: Option<RowKey>,
+    /// Whether the follower has written entries that a late request could overwrite, and has not compared them again.
+    pub(super) has_unchecked_writes: bool,
 }
 
 /// The inputs that determine the entries, apart from the rows.
@@ -69,7 +71,14 @@ pub(super) enum Decision {
 impl State {
     /// Returns the state before the slot is created.
     pub(super) fn new(setup: Setup) -> Self {
-        Self { setup, has_slot: false, needs_sweep: true, needs_copy: true, copied_to: None }
+        Self {
+            setup,
+            has_slot: false,
+            needs_sweep: true,
+            needs_copy: true,
+            copied_to: None,
+            has_unchecked_writes: false,
+        }
     }
 
     /// Schedules `repair` from the table's start.

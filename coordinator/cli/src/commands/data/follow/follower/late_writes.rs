@@ -4,6 +4,7 @@
 //! is therefore enough to compare those entries again once the request can no longer commit.
 
 use crate::commands::data::follow::row::RowName;
+use crate::commands::data::follow::state::Repair;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -14,12 +15,12 @@ const LATE_WRITE_WINDOW: Duration = Duration::from_secs(60);
 pub(super) struct LateWrites {
     window_end: Instant,
     rows: BTreeSet<RowName>,
-    needs_sweep: bool,
+    repair: Option<Repair>,
 }
 
 impl LateWrites {
     pub(super) fn new(now: Instant) -> Self {
-        Self { window_end: now + LATE_WRITE_WINDOW, rows: BTreeSet::new(), needs_sweep: false }
+        Self { window_end: now + LATE_WRITE_WINDOW, rows: BTreeSet::new(), repair: None }
     }
 
     /// Starts a new window, which also postpones the remembered work.
@@ -36,7 +37,18 @@ impl LateWrites {
 
     /// Records that a sweep is about to delete entries.
     pub(super) fn record_sweep(&mut self, now: Instant) {
-        self.needs_sweep |= now < self.window_end;
+        if now < self.window_end {
+            self.repair = self.repair.max(Some(Repair::Sweep));
+        }
+    }
+
+    /// Records that an earlier process has lost its list of rows, so that any entry may be affected.
+    pub(super) fn record_unknown_rows(&mut self) {
+        self.repair = Some(Repair::SweepAndCopy);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty() && self.repair.is_none()
     }
 
     /// Returns up to `limit` rows to compare now. They stay until [`Self::forget_rows`].
@@ -51,12 +63,13 @@ impl LateWrites {
         }
     }
 
-    pub(super) fn is_sweep_due(&self, now: Instant) -> bool {
-        self.needs_sweep && now >= self.window_end
+    /// Returns the repair to schedule now. It stays until [`Self::forget_repair`].
+    pub(super) fn due_repair(&self, now: Instant) -> Option<Repair> {
+        self.repair.filter(|_| now >= self.window_end)
     }
 
-    pub(super) fn forget_sweep(&mut self) {
-        self.needs_sweep = false;
+    pub(super) fn forget_repair(&mut self) {
+        self.repair = None;
     }
 }
 

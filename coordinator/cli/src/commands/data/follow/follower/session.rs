@@ -94,6 +94,10 @@ impl Session {
         if let Some(saved) = status.state {
             session.state = saved;
         }
+        if session.state.has_unchecked_writes && follower.late_writes.is_empty() {
+            follower.late_writes.record_unknown_rows();
+        }
+
         session.reconcile(follower).await?;
         session.check_first_rows().await?;
 
@@ -119,6 +123,7 @@ impl Session {
                 has_more_work = self.step_background(follower).await?;
             }
 
+            self.save_unchecked_writes(follower).await?;
             follower.backoff.reset();
             self.report(follower).await?;
 
@@ -209,6 +214,7 @@ impl Session {
         if let Some(repair) = batch.repair {
             self.schedule(repair).await?;
         }
+        self.save_unchecked_writes(follower).await?;
 
         let confirmable = batch.confirmable_lsn(position.flushed, BATCH_MESSAGES);
         debug_assert!(confirmable > self.confirmed, "a batch ends after the slot's position");
@@ -275,9 +281,9 @@ impl Session {
             self.step_sweep(follower).await?;
         } else if self.state.needs_copy {
             self.step_copy(follower).await?;
-        } else if follower.late_writes.is_sweep_due(now) {
-            self.schedule(Repair::Sweep).await?;
-            follower.late_writes.forget_sweep();
+        } else if let Some(repair) = follower.late_writes.due_repair(now) {
+            self.schedule(repair).await?;
+            follower.late_writes.forget_repair();
         } else {
             return Ok(false);
         }
@@ -292,6 +298,7 @@ impl Session {
         if !orphans.is_empty() {
             self.reader.flush_wal().await?;
             follower.late_writes.record_sweep(Instant::now());
+            self.save_unchecked_writes(follower).await?;
             follower.progress.counts.deleted += self.target.delete(&orphans).await?;
         }
 
@@ -334,6 +341,17 @@ impl Session {
         self.state.schedule(repair);
         self.sweep = None;
         self.copy.take_if(|_| repair == Repair::SweepAndCopy);
+        self.save().await
+    }
+
+    /// Saves whether the next process must compare all rows, because this one's list of rows is only in memory.
+    async fn save_unchecked_writes(&mut self, follower: &Follower<'_>) -> Result<(), FollowError> {
+        let has_unchecked_writes = !follower.late_writes.is_empty();
+        if self.state.has_unchecked_writes == has_unchecked_writes {
+            return Ok(());
+        }
+
+        self.state.has_unchecked_writes = has_unchecked_writes;
         self.save().await
     }
 
