@@ -42,6 +42,10 @@ async fn mirror_deletes_the_entries_of_deleted_and_moved_rows(fixture: &Fixture)
     fixture.sql("alter table docs alter embedding type vector(2) using '[1,2]'").await;
     run(&["--mirror"]).await.expect(1).expect_stderr(&["has 2 dimensions"]);
     assert_eq!(fixture.entry_ids("docs").await.len(), 20);
+
+    fixture.sql("alter table docs alter embedding type vector").await;
+    run(&["--mirror"]).await.expect(1).expect_stderr(&["has 2 dimensions", "correct the row"]);
+    assert_eq!(fixture.entry_ids("docs").await.len(), 20);
 }
 
 async fn view_is_mirrored_but_not_followed(fixture: &Fixture) {

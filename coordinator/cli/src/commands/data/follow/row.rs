@@ -68,6 +68,14 @@ impl SourceRow {
         self.name.id.as_ref().filter(|_| self.rejection.is_none())
     }
 
+    /// Returns the dimensions of a rejected row's vector, if it has one.
+    pub(super) fn rejected_dimensions(&self) -> Option<usize> {
+        self.rejection.as_ref()?;
+
+        let entry: NewEntry = serde_json::from_slice(&self.line).ok()?;
+        Some(entry.vector??.dimensions())
+    }
+
     /// Compares a valid row with its `stored` entry, which must include all fields.
     pub(super) fn compare(&self, stored: Option<&Entry>, tag: &str, vector_type: VectorType) -> Comparison {
         let Some(stored) = stored else { return Comparison::Missing };

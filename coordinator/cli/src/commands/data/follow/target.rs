@@ -2,6 +2,7 @@
 
 use super::Job;
 use super::error::FollowError;
+use super::progress::describe_id;
 use super::row::{Comparison, RowName, SourceRow, stored_id};
 use crate::commands::data::import::{ImportInputError, format_rejection, upload_to};
 use crate::output::error::CommandError;
@@ -13,7 +14,7 @@ use atoll_proto::{CollectionName, CollectionSettings, Namespace};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 /// The deadline of a get, a list or a delete.
@@ -148,6 +149,7 @@ impl Target {
 
     /// Deletes first, so that a moved row is never visible in both namespaces.
     async fn delete_and_write(&self, obsolete: &[EntryId], mut rows: Vec<SourceRow>) -> Result<Applied, FollowError> {
+        self.check_dimensions(&rows).await?;
         let mut deleted = self.delete(obsolete).await?;
 
         let mut rejected: Vec<SourceRow> = rows.extract_if(.., |row| row.rejection.is_some()).collect();
@@ -162,6 +164,28 @@ impl Target {
         rejected.extend(rejected_late);
 
         Ok(Applied { written: rows.len() as u64, deleted, rejected })
+    }
+
+    /// Fails if a row would lose its entry because its vector has other dimensions. A column without
+    /// declared dimensions allows that, and a change of the model must not empty the collection.
+    async fn check_dimensions(&self, rows: &[SourceRow]) -> Result<(), FollowError> {
+        let expected = self.settings.dimensions.unwrap_or_default() as usize;
+        let find_mismatch = |row: &SourceRow| {
+            let found = row.rejected_dimensions().filter(|found| *found != expected)?;
+            Some((row.name.id.clone()?, found))
+        };
+        let mismatches: BTreeMap<EntryId, usize> = rows.iter().filter_map(find_mismatch).collect();
+
+        let ids: Vec<EntryId> = mismatches.keys().cloned().collect();
+        let stored = self.get(&ids, &["tags"]).await?;
+        let Some((id, found)) = mismatches.iter().find(|(id, _)| stored.contains_key(id)) else { return Ok(()) };
+
+        Err(FollowError::fatal(format!(
+            "row {} has {found} dimensions, but collection {} expects {expected}; correct the row, or create another \
+             collection for the new vectors",
+            describe_id(id),
+            self.name
+        )))
     }
 
     /// Imports `rows`, and marks those that the coordinator rejects. Returns whether the response
