@@ -1,17 +1,24 @@
 //! Mirrors and followers of different kinds of tables, with different column mappings.
 
 use super::fixture::{BY_TENANT, Fixture};
-use cluster_tests::ClusterOptions;
+use cluster_tests::fixtures::embedding_server::EmbeddingServer;
+use cluster_tests::{ClusterOptions, CommandLine};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn collection_mirrors_every_kind_of_source() {
-    let fixture = Fixture::start(ClusterOptions::new("follow_sources").shards(2)).await;
+    let server = EmbeddingServer::start().await;
+    let options = ClusterOptions::new("follow_sources")
+        .shards(2)
+        .env("ATOLL__EMBEDDERS__PETS__URL", server.url())
+        .env("ATOLL__EMBEDDERS__PETS__MODEL", "pet-model");
+    let fixture = Fixture::start(options).await;
 
     mirror_deletes_the_entries_of_deleted_and_moved_rows(&fixture).await;
     view_is_mirrored_but_not_followed(&fixture).await;
     partitions_are_followed(&fixture).await;
     namespace_may_be_a_member_and_the_key_several_columns(&fixture).await;
     langchain_table_is_followed(&fixture).await;
+    follower_does_not_write_its_vectors_after_reembedding(&fixture).await;
 
     fixture.finish(&[]).await;
 }
@@ -156,5 +163,27 @@ async fn langchain_table_is_followed(fixture: &Fixture) {
         fixture.sql(statement).await;
         fixture.wait_for_entries(table, entries).await;
     }
+    follower.stop().await;
+}
+
+async fn follower_does_not_write_its_vectors_after_reembedding(fixture: &Fixture) {
+    let client = fixture.cluster.client();
+    fixture.create_followable_table("notes", 5).await;
+    let mut follower = fixture.follow("notes", &BY_TENANT);
+    fixture.wait_until_equal("notes").await;
+
+    CommandLine::new(client.base_url()).run(&["collection", "reembed", "notes", "--embedder", "pets"]).await.expect(0);
+    let reembedded = client.export("notes", None).await;
+
+    fixture.sql("update notes set content = 'changed' where id = 1").await;
+    assert_eq!(follower.wait_for_exit().await, Some(1));
+    assert!(follower.log().contains("may be from another model"), "{}", follower.log());
+    let stored = client.export("notes", None).await;
+    assert!(reembedded.iter().all(|entry| stored.contains(entry)), "{stored:?}");
+
+    let options = [&BY_TENANT[..], &["--exclude-columns", "embedding"]].concat();
+    let follower = fixture.follow("notes", &[&options[..], &["--restart"]].concat());
+    fixture.wait_for_slot("notes").await;
+    fixture.import("notes", &["--verify"], &options).await.expect(0);
     follower.stop().await;
 }

@@ -32,6 +32,8 @@ pub(super) struct Target {
     /// The collection's own name, even if the command names an alias.
     name: CollectionName,
     pub(super) settings: CollectionSettings,
+    /// The name of the collection's SQL tables, which only re-embedding changes.
+    pub(super) sql_table: CollectionName,
     /// The tag of the source's entries.
     pub(super) tag: String,
     /// The only namespace of the source's entries, if it is fixed.
@@ -72,12 +74,23 @@ impl Target {
 
         Ok(Self {
             client: job.client.clone(),
+            sql_table: info.table.unwrap_or_else(|| info.name.clone()),
             name: info.name,
             settings: info.settings,
             tag: format!("source:{source_name}"),
             namespace: job.import.namespace.cloned(),
             is_exclusive: job.options.exclusive,
         })
+    }
+
+    /// Fails if the collection was re-embedded after [`Self::open`].
+    pub(super) async fn check_not_reembedded(&self) -> Result<(), FollowError> {
+        let info = self.client.get_collection(&self.name).await?;
+        if info.table.unwrap_or(info.name) != self.sql_table {
+            return Err(FollowError::transient(format!("collection {} was re-embedded", self.name)));
+        }
+
+        Ok(())
     }
 
     /// Writes the valid `rows`, and deletes the entries of rejected rows and those of the `changed`

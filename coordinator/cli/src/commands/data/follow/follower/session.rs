@@ -75,7 +75,7 @@ impl Session {
             slot.warn_about_unused_slots(&reader).await?;
         }
 
-        let state = State::new(describe_setup(job, &slot, &table));
+        let state = State::new(describe_setup(job, &slot, &table, &target));
         let now = Instant::now();
         let mut session = Self {
             decoder,
@@ -136,7 +136,7 @@ impl Session {
 
     /// Adapts the slot and the state to the table as it was last loaded.
     async fn reconcile(&mut self, follower: &mut Follower<'_>) -> Result<(), FollowError> {
-        let setup = describe_setup(follower.job, &self.slot, &self.table);
+        let setup = describe_setup(follower.job, &self.slot, &self.table, &self.target);
         let status = self.slot.status(&self.decoder).await?;
         let health = status.health(self.table.oid());
 
@@ -257,11 +257,21 @@ impl Session {
     async fn reread(&mut self, changed: &[RowName]) -> Result<Vec<SourceRow>, FollowError> {
         let rows = self.table.read_rows(&self.reader, changed).await?;
         self.reader.flush_wal().await?;
+        self.check_model().await?;
 
         if let Some(sweep) = &mut self.sweep {
             sweep.keep(rows.iter().filter_map(SourceRow::valid_id));
         }
         Ok(rows)
+    }
+
+    /// Ends the session if the table's vectors may no longer be from the collection's model.
+    async fn check_model(&self) -> Result<(), FollowError> {
+        if !self.table.has_vectors() {
+            return Ok(());
+        }
+
+        self.target.check_not_reembedded().await
     }
 
     /// Performs one step of the most urgent background work. Returns false if there is none.
@@ -315,6 +325,8 @@ impl Session {
         if self.copy.is_none() {
             follower.progress.counts.copied = 0;
         }
+
+        self.check_model().await?;
 
         let is_first_page = self.state.copied_to.is_none();
         let pager = self.copy.get_or_insert_with(|| Pager::new(self.state.copied_to.clone()));
@@ -386,12 +398,13 @@ impl Session {
 }
 
 /// The URL is a part of the options, because another cluster may have a collection of the same name.
-fn describe_setup(job: &Job<'_>, slot: &Slot, table: &SourceTable) -> Setup {
+fn describe_setup(job: &Job<'_>, slot: &Slot, table: &SourceTable, target: &Target) -> Setup {
     let options = format!("{} {} {}", job.client.url(), job.options.exclusive, job.import.describe_options());
 
     Setup {
         source_name: slot.source_name.clone(),
         fields: table.describe_fields(),
+        vectors_written_to: table.has_vectors().then(|| target.sql_table.to_string()),
         schema_hash: table.schema_hash(),
         options_hash: format!("{:016x}", xxh3_64(options.as_bytes())),
     }

@@ -107,6 +107,10 @@ impl SourceTable {
         &self.id.all
     }
 
+    pub(crate) fn has_vectors(&self) -> bool {
+        self.mapping.vector_column().is_some()
+    }
+
     pub(crate) fn has_row_key(&self) -> bool {
         !self.row_key.is_empty()
     }
@@ -239,7 +243,7 @@ impl SourceTable {
             }
             (Some(column), Some(expected)) if declared.is_some_and(|declared| declared != expected) => format!(
                 "column `{column}` has {} dimensions, but collection {collection} expects {expected}; create another \
-                 collection for it",
+                 collection for it, or pass --exclude-columns {column} if an embedder computes the vectors",
                 declared.unwrap_or_default()
             ),
             _ => return Ok(()),
