@@ -35,6 +35,7 @@ pub(super) async fn delete(args: &ImportArgs, client: &Client, log: &DocumentLog
                         stale_keys.push(passage.key());
                     }
                     Some(DocumentOutcome::Split { .. } | DocumentOutcome::Unreadable) => {}
+                    None if !log.is_removed(&passage.source) => {}
                     None if args.prune => stale_keys.push(passage.key()),
                     None => {
                         removed_documents.insert(passage.source);

@@ -43,6 +43,7 @@ impl PassageMetadata {
 pub(crate) struct DocumentLog {
     /// The prefixes that the keys of the import's passages have.
     pub(crate) key_prefixes: Vec<String>,
+    arguments: Vec<SourceFile>,
     outcomes: Arc<Mutex<BTreeMap<Arc<str>, DocumentOutcome>>>,
 }
 
@@ -53,8 +54,20 @@ pub(crate) enum DocumentOutcome {
 }
 
 impl DocumentLog {
-    pub(super) fn new(key_prefixes: Vec<String>) -> Self {
-        Self { key_prefixes, outcomes: Arc::default() }
+    pub(super) fn new(key_prefixes: Vec<String>, arguments: Vec<SourceFile>) -> Self {
+        Self { key_prefixes, arguments, outcomes: Arc::default() }
+    }
+
+    /// Returns whether the file of `source` is known to be gone. An import skips some files that
+    /// exist, such as hidden ones, and another import may have named them.
+    pub(crate) fn is_removed(&self, source: &str) -> bool {
+        self.arguments.iter().all(|argument| {
+            let Some(rest) = source.strip_prefix(&*argument.name) else { return true };
+
+            let mut path = argument.path.clone().into_os_string();
+            path.push(rest);
+            matches!(Path::new(&path).try_exists(), Ok(false))
+        })
     }
 
     /// Returns `None` if the import has no such document.
@@ -204,6 +217,17 @@ mod tests {
 
         let last = &passages.last().unwrap()["metadata"];
         assert_eq!((&last["line"], &last["heading"]), (&json!(11), &json!("The pot")));
+    }
+
+    #[test]
+    fn skipped_file_is_not_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join(".hidden.md"), "a").unwrap();
+
+        let argument = SourceFile { path: directory.path().join("."), name: "docs".into(), format: None };
+        let log = DocumentLog::new(Vec::new(), vec![argument]);
+        assert!(!log.is_removed("docs/.hidden.md"));
+        assert!(log.is_removed("docs/gone.md"));
     }
 
     #[test]

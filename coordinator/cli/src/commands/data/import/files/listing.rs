@@ -16,6 +16,8 @@ const SORTED_DIGITS: usize = 20;
 #[derive(Default)]
 pub(super) struct Listing {
     pub(super) files: Vec<SourceFile>,
+    /// The files and directories that the command names.
+    pub(super) arguments: Vec<SourceFile>,
     /// For each argument, the prefix that the keys of its passages have.
     pub(super) key_prefixes: Vec<String>,
     /// The number of files in the directories that have another format.
@@ -36,6 +38,8 @@ pub(super) fn list(arguments: &[&Path], stated: Option<Format>) -> Result<Listin
     let mut listing = Listing::default();
     for &path in arguments {
         let name = display_name(path).map_err(read_error(path))?;
+        listing.arguments.push(SourceFile { path: path.to_owned(), name: name.as_str().into(), format: stated });
+
         if path != Path::new("-") && path.is_dir() {
             listing.add_directory(path, &name, stated)?;
             listing.key_prefixes.push(format!("{name}/"));

@@ -55,7 +55,7 @@ impl FileSet {
         verify_checksums(&listing.files)?;
 
         let has_documents = listing.files.iter().any(|file| file.format == Some(Format::Text));
-        let documents = has_documents.then(|| DocumentLog::new(listing.key_prefixes));
+        let documents = has_documents.then(|| DocumentLog::new(listing.key_prefixes, listing.arguments));
         Ok(Self { files: listing.files, documents, passage_chars: args.passage_chars as usize })
     }
 
