@@ -46,6 +46,13 @@ async fn mirror_deletes_the_entries_of_deleted_and_moved_rows(fixture: &Fixture)
     assert_eq!(fixture.entry_ids("docs").await.len(), 20);
     run(&["--verify"]).await.expect(0).expect_stdout(&["19 rows compared"]);
 
+    // Another table has the same name, and therefore the same collection, and the same keys.
+    fixture.sql("create schema other; create table other.docs as select * from docs").await;
+    fixture.sql("alter database atoll set search_path = other, public").await;
+    run(&["--mirror"]).await.expect(1).expect_stderr(&["would replace an entry of the source atoll.public.docs@"]);
+    fixture.sql("alter database atoll reset search_path; drop schema other cascade").await;
+    run(&["--verify"]).await.expect(0);
+
     fixture.sql("alter table docs alter embedding type vector(2) using '[1,2]'").await;
     run(&["--mirror"]).await.expect(1).expect_stderr(&["has 2 dimensions"]);
     assert_eq!(fixture.entry_ids("docs").await.len(), 20);

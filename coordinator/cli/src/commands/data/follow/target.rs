@@ -25,6 +25,8 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(900);
 const GET_ENTRIES: usize = 500;
 /// The number of rejected lines that the response to an import lists.
 const LISTED_FAILURES: usize = 20;
+/// The length of the server's identifier in a default source name.
+const SERVER_ID_DIGITS: usize = 12;
 
 /// A collection, and the rule for which of its entries belong to the source.
 pub(super) struct Target {
@@ -110,7 +112,13 @@ impl Target {
         let comparisons = self.compare(&rows).await?;
 
         let differing = rows.into_iter().zip(comparisons).filter(|(_, comparison)| *comparison != Comparison::Equal);
-        self.delete_and_write(&obsolete, differing.map(|(row, _)| row).collect()).await
+        let (rows, comparisons): (Vec<SourceRow>, Vec<Comparison>) = differing.unzip();
+
+        let replacing = rows.iter().zip(comparisons).filter(|(_, comparison)| *comparison != Comparison::Missing);
+        let replaced: Vec<EntryId> = replacing.filter_map(|(row, _)| row.valid_id().cloned()).collect();
+        self.check_other_sources(&replaced).await?;
+
+        self.delete_and_write(&obsolete, rows).await
     }
 
     /// Returns one result per row. A rejected row counts as missing.
@@ -177,6 +185,23 @@ impl Target {
         rejected.extend(rejected_late);
 
         Ok(Applied { written: rows.len() as u64, deleted, rejected })
+    }
+
+    /// Fails if one of the entries mirrors another table. Tables often have the same serial keys.
+    async fn check_other_sources(&self, ids: &[EntryId]) -> Result<(), FollowError> {
+        let stored = self.get(ids, &["tags"]).await?;
+
+        for (id, entry) in stored.iter().filter(|(_, entry)| !self.owns(entry)) {
+            if let Some(source) = entry.tags.iter().flatten().find_map(|tag| parse_default_source_name(tag)) {
+                return Err(FollowError::fatal(format!(
+                    "row {} would replace an entry of the source {source}; choose another collection or --namespace, \
+                     or pass --source-name '{source}' if that is this table's former name",
+                    describe_id(id)
+                )));
+            }
+        }
+
+        Ok(())
     }
 
     /// Fails if a row would lose its entry because its vector has other dimensions. A column without
@@ -267,6 +292,14 @@ impl Target {
         let response = request.timeout(self.client.timeout().unwrap_or(REQUEST_TIMEOUT)).send().await?;
         Ok(response.json()?)
     }
+}
+
+/// Returns the name in a tag such as `source:app.public.docs@1a2b3c4d5e6f`. A name from `--source-name`
+/// cannot be distinguished from an application's own tag, such as `source:web`.
+fn parse_default_source_name(tag: &str) -> Option<&str> {
+    let name = tag.strip_prefix("source:")?;
+    let (_, server) = name.rsplit_once('@')?;
+    (server.len() == SERVER_ID_DIGITS && server.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(name)
 }
 
 /// Returns the IDs that `rows` and `changed` name, but that no valid row has.
