@@ -22,6 +22,7 @@ const SCHEMA: &str = "message entry {
     optional group tags (LIST) { repeated group list { required binary element (STRING); } }
     optional int64 ttl_seconds;
     optional int64 created_at (TIMESTAMP(MICROS,true));
+    optional binary vector_model (STRING);
 }";
 /// A row group is written once its NDJSON has this size.
 const ROW_GROUP_BYTES: usize = 64 * 1024 * 1024;
@@ -45,6 +46,7 @@ struct ExportedEntry {
     tags: Option<Vec<String>>,
     ttl_seconds: Option<i64>,
     created_at: String,
+    vector_model: Option<String>,
 }
 
 impl<W: Write + Send> ParquetEncoder<W> {
@@ -93,6 +95,7 @@ impl<W: Write + Send> ParquetEncoder<W> {
         write_lists::<ByteArrayType, W>(&mut group, tags)?;
         write_scalars::<Int64Type, W>(&mut group, rows().map(|row| row.ttl_seconds))?;
         write_scalars::<Int64Type, W>(&mut group, created_at.into_iter())?;
+        write_scalars::<ByteArrayType, W>(&mut group, rows().map(|row| row.vector_model.as_deref().map(text)))?;
         group.close().map(drop)
     }
 }

@@ -43,6 +43,7 @@ async fn failures_costs_and_changes_of_a_model_are_contained() {
     check_unchanged_texts(&client, &server).await;
     check_slow_and_absent_embedder(&client, &server).await;
     check_export_to_another_model(&client).await;
+    check_parquet_export_to_another_model(&client, &cli, cluster.scratch_dir()).await;
     check_change_of_embedder(&client, &server).await;
     check_restart_with_another_model(&mut cluster, &server).await;
 
@@ -174,6 +175,15 @@ async fn check_export_to_another_model(client: &TestClient) {
     assert_eq!((&report["written"], &report["failed"]), (&json!(5), &json!(1)), "{report}");
     assert_eq!(report["first_failures"][0]["problem"]["errors"][0]["pointer"], "/vector_model");
     assert_eq!(stored_vector(client, "other", "sync", "k3").await, vector_by("b-16", "note 3"));
+}
+
+async fn check_parquet_export_to_another_model(client: &TestClient, cli: &CommandLine, directory: &Path) {
+    let file = directory.join("limited.parquet");
+    cli.run(&["export", "--collection", "docs", "--namespace", "limited", "--output", path_arg(&file)]).await.expect(0);
+
+    cli.run(&["import", path_arg(&file), "--collection", "other"]).await.expect(0);
+
+    assert_eq!(stored_vector(client, "other", "limited", "k3").await, vector_by("b-16", "note 3"));
 }
 
 async fn check_change_of_embedder(client: &TestClient, server: &EmbeddingServer) {
