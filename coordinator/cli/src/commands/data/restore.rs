@@ -215,13 +215,14 @@ fn print_counts(collections: &[(BackupCollection, u64)], output: &CliOutput) -> 
 }
 
 /// Creates the collection unless a compatible one exists. An existing collection keeps its
-/// settings, except for the unused default collection. Fails if an immutable setting differs.
+/// settings, except for the unused default collection. Fails if an immutable setting or the
+/// model differs.
 async fn ensure_collection(client: &Client, saved: &BackupCollection) -> Result<(), CommandError> {
     let request_path = path::collection(&saved.name, "");
     let put = async || client.put(&request_path, &saved.settings).await.map(drop).map_err(CommandError::from);
 
-    let existing = match client.get_collection(&saved.name).await {
-        Ok(info) => info.settings,
+    let (existing, was_reembedded) = match client.get_collection(&saved.name).await {
+        Ok(info) => (info.settings, info.table.is_some()),
         Err(error) if error.is(ProblemCode::CollectionNotFound) => return put().await,
         Err(error) => return Err(error.into()),
     };
@@ -235,6 +236,19 @@ async fn ensure_collection(client: &Client, saved: &BackupCollection) -> Result<
             saved.settings.describe_value(field)
         )));
     }
+
+    // Vectors without a recorded model may be from the collection's model, unless it was re-embedded.
+    if let Some(model) = &existing.model
+        && saved.settings.model.as_ref().map_or(was_reembedded, |saved_model| saved_model != model)
+    {
+        return Err(CommandError::Failed(format!(
+            "collection {} has vectors of the model {model}, and the backup has vectors of another model; restore \
+             into another cluster and move the entries with `atoll export` and `atoll import`, or select other \
+             collections with --collection",
+            saved.name
+        )));
+    }
+
     if existing == saved.settings {
         return Ok(());
     }

@@ -44,7 +44,11 @@ async fn failures_costs_and_changes_of_a_model_are_contained() {
     check_slow_and_absent_embedder(&client, &server).await;
     check_export_to_another_model(&client).await;
     check_parquet_export_to_another_model(&client, &cli, cluster.scratch_dir()).await;
+
+    let backup = cluster.scratch_dir().join("backup.gz");
+    cli.run(&["backup", "--output", path_arg(&backup)]).await.expect(0);
     check_change_of_embedder(&client, &server).await;
+    check_restore_into_another_model(&cli, &backup).await;
     check_restart_with_another_model(&mut cluster, &server).await;
 
     cluster.finish(&["failed to embed text"]).await;
@@ -200,6 +204,13 @@ async fn check_change_of_embedder(client: &TestClient, server: &EmbeddingServer)
     server.take_calls();
     client.put(&entry_path("other", "sync", "k3"), &json!({"value": "note 3"})).await.expect(200);
     assert_eq!(server.take_inputs(), json!([["note 3"]]), "the old model's vector must not be reused");
+}
+
+async fn check_restore_into_another_model(cli: &CommandLine, backup: &Path) {
+    let restore = cli.run(&["restore", path_arg(backup), "--collection", "other"]).await;
+    restore.expect(1).expect_stderr(&["the backup has vectors of another model"]);
+
+    cli.run(&["restore", path_arg(backup), "--collection", "docs"]).await.expect(0);
 }
 
 async fn check_restart_with_another_model(cluster: &mut Cluster, server: &EmbeddingServer) {
