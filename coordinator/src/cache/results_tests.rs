@@ -34,6 +34,7 @@ fn collection_scope(version: u64) -> CollectionScope {
         reindex_epoch: 0,
         copies,
         table: None,
+        original_id: None,
         reembed: None,
     };
     let routing = Arc::new(RoutingTable::new(Arc::new(catalog), None));

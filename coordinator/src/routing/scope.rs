@@ -252,6 +252,7 @@ impl CollectionScope {
     pub fn shard_target(&self, workers: &WorkerPools, route: &ShardRoute) -> ShardTarget {
         let requested_durability = self.requested_durability;
         let mut table = ShardTable::new(route, self.collection.table_name(), &self.collection.settings);
+        table.original_id = self.collection.original_id;
 
         // The collection may have become ephemeral since the request began.
         if let Some(durability) = requested_durability.filter(|_| table.settings.durability != Durability::Ephemeral) {

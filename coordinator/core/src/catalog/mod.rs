@@ -150,6 +150,9 @@ pub struct Collection {
     /// The name that re-embedding has given the collection's tables.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub table: Option<CollectionName>,
+    /// The ID that the collection had before it was first re-embedded. Its idempotency records still use it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original_id: Option<CollectionId>,
     /// The re-embedding job in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reembed: Option<Box<ReembedJob>>,

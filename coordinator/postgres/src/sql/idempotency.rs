@@ -22,29 +22,6 @@ use tokio::time::Instant;
 use tokio_postgres::types::Json;
 use tokio_postgres::{Error, Row};
 
-/// The SQL expression for an outcome's key. `$2` is the name of the collection's table in this shard, and the
-/// argument is an expression for [`IdempotentRequest::key`].
-///
-/// The key is the first half of a SHA-256 hash, so a client cannot produce the key of another client's record.
-/// The table's comment contains the collection ID, so a recreated collection does not inherit
-/// outcomes. The schema name is left out, because it changes when the shard and its outcomes move.
-macro_rules! outcome_key {
-    ($request_key:literal) => {
-        concat!(
-            "left(encode(sha256(convert_to(format('%s:%s', \
-             (select description from pg_description where objoid = $2::text::regclass \
-             and classoid = 'pg_class'::regclass and objsubid = 0), ",
-            $request_key,
-            "), 'UTF8')), 'hex'), 32)::uuid"
-        )
-    };
-}
-
-/// The key of the request `$1`.
-const OUTCOME_KEY: &str = outcome_key!("$1::text");
-/// The key of the request in the column `name`.
-const NAMED_OUTCOME_KEY: &str = outcome_key!("name");
-
 /// The length of [`IdempotentRequest::fingerprint`]. It is compared only with the requests that have the same key.
 pub const FINGERPRINT_BYTES: usize = 8;
 
@@ -308,15 +285,39 @@ pub(super) async fn commit_with_new_records<T: UnitOutcome>(
     transaction.commit_after(session, &BoundStatement { text: &store, params: vec![&keys, &name, &records] }).await
 }
 
+/// Returns the SQL expression for an outcome's key. `$2` is the name of the collection's table in this shard, and
+/// `request_key` is an expression for [`IdempotentRequest::key`].
+///
+/// The key is the first half of a SHA-256 hash, so a client cannot produce the key of another client's record.
+/// The table's comment ends with the collection ID, so a recreated collection does not inherit outcomes. A re-embedded
+/// collection keeps them through its original ID. The schema name is left out, because it changes when the shard and
+/// its outcomes move.
+fn outcome_key_sql(table: &ShardTable, request_key: &str) -> String {
+    let comment = match table.original_id {
+        Some(id) => format!("rtrim(description, '0123456789') || '{id}'"),
+        None => "description".to_owned(),
+    };
+
+    format!(
+        "left(encode(sha256(convert_to(format('%s:%s', \
+         (select {comment} from pg_description where objoid = $2::text::regclass \
+         and classoid = 'pg_class'::regclass and objsubid = 0), {request_key}), 'UTF8')), 'hex'), 32)::uuid"
+    )
+}
+
 /// Selects the outcome of the request `$1`.
 fn read_outcome_sql(table: &ShardTable) -> String {
-    format!("select outcome from {} where key = {OUTCOME_KEY}", table.idempotency_table())
+    let key = outcome_key_sql(table, "$1::text");
+
+    format!("select outcome from {} where key = {key}", table.idempotency_table())
 }
 
 /// Inserts or locks the record of the request `$1`, whose fingerprint is `$3`.
 fn lock_record_sql(table: &ShardTable) -> String {
+    let key = outcome_key_sql(table, "$1::text");
+
     format!(
-        "insert into {} as i (key, request_hash) values ({OUTCOME_KEY}, $3) \
+        "insert into {} as i (key, request_hash) values ({key}, $3) \
          on conflict (key) do update set key = i.key returning request_hash, outcome",
         table.idempotency_table()
     )
@@ -324,22 +325,28 @@ fn lock_record_sql(table: &ShardTable) -> String {
 
 /// Adds the outcome `$3` to the record of the request `$1`.
 fn store_outcome_sql(table: &ShardTable) -> String {
+    let key = outcome_key_sql(table, "$1::text");
+
     format!(
-        "update {} set outcome = coalesce(outcome, '{{}}') || $3::jsonb where key = {OUTCOME_KEY}",
+        "update {} set outcome = coalesce(outcome, '{{}}') || $3::jsonb where key = {key}",
         table.idempotency_table()
     )
 }
 
 /// Deletes the record of the request `$1` if it has no outcome.
 fn delete_empty_record_sql(table: &ShardTable) -> String {
-    format!("delete from {} where key = {OUTCOME_KEY} and outcome is null", table.idempotency_table())
+    let key = outcome_key_sql(table, "$1::text");
+
+    format!("delete from {} where key = {key} and outcome is null", table.idempotency_table())
 }
 
 /// Inserts the records of the requests `$1`, whose fingerprints are `$3`. Selects the requests that
 /// already had one.
 fn insert_records_sql(table: &ShardTable) -> String {
+    let key = outcome_key_sql(table, "name");
+
     format!(
-        "with request as (select name, {NAMED_OUTCOME_KEY} as key, request_hash \
+        "with request as (select name, {key} as key, request_hash \
          from unnest($1::text[], $3::bytea[]) as r (name, request_hash)), \
          inserted as (insert into {} (key, request_hash) select key, request_hash from request \
          on conflict (key) do nothing returning key) \
@@ -352,8 +359,10 @@ fn insert_records_sql(table: &ShardTable) -> String {
 ///
 /// Every row conflicts. Unlike the join of an update, this cannot get a cached plan that reads all records.
 fn store_outcomes_sql(table: &ShardTable) -> String {
+    let key = outcome_key_sql(table, "name");
+
     format!(
-        "insert into {} (key, request_hash, outcome) select {NAMED_OUTCOME_KEY}, '', outcome \
+        "insert into {} (key, request_hash, outcome) select {key}, '', outcome \
          from unnest($1::text[], $3::jsonb[]) as r (name, outcome) \
          on conflict (key) do update set outcome = excluded.outcome",
         table.idempotency_table()

@@ -4,7 +4,7 @@
 use crate::pool::lock_wait::TableAccess;
 use atoll_core::routing::ShardRoute;
 use atoll_proto::internal::agent::{IDEMPOTENCY_TABLE, REFERENCE_SCHEMA};
-use atoll_proto::{CollectionName, CollectionSettings, Distribution, Metric, VectorType};
+use atoll_proto::{CollectionId, CollectionName, CollectionSettings, Distribution, Metric, VectorType};
 use postgres_protocol::escape::escape_identifier;
 use std::sync::Arc;
 
@@ -14,6 +14,8 @@ pub struct ShardTable {
     schema: Arc<str>,
     table: CollectionName,
     pub settings: CollectionSettings,
+    /// The ID in the keys of the idempotency records, if re-embedding has given the table another.
+    pub original_id: Option<CollectionId>,
 }
 
 impl ShardTable {
@@ -24,12 +26,12 @@ impl ShardTable {
             Distribution::Hash => route.schema.clone(),
             Distribution::Reference => REFERENCE_SCHEMA.into(),
         };
-        Self { schema, table: table.clone(), settings: settings.clone() }
+        Self { schema, table: table.clone(), settings: settings.clone(), original_id: None }
     }
 
     /// Returns the collection's table in the given schema.
     pub fn in_schema(schema: &str, table: &CollectionName, settings: &CollectionSettings) -> Self {
-        Self { schema: schema.into(), table: table.clone(), settings: settings.clone() }
+        Self { schema: schema.into(), table: table.clone(), settings: settings.clone(), original_id: None }
     }
 
     pub fn schema(&self) -> &str {

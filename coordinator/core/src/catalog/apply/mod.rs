@@ -440,6 +440,7 @@ impl Catalog {
             reindex_epoch: 0,
             copies: BTreeMap::new(),
             table: None,
+            original_id: None,
             reembed: None,
         };
 

@@ -299,6 +299,7 @@ impl Catalog {
         job.state = ReembedState::Switched;
         job.other = old_tables;
         job.progress.problem = None;
+        collection.original_id = old.original_id.or(Some(old_id));
         collection.mark_changed(version);
 
         self.collections.remove(&old_id);

@@ -65,6 +65,7 @@ fn job_switches_and_finishes_only_after_the_agents_have_converged() {
     assert_eq!(fixture.step(ReembedStep::Switch { job }), CommandOutcome::Done);
     assert_eq!(fixture.desired(), [vec![job], vec![old]]);
     assert_eq!(fixture.collection().table_name().as_str(), "memory_entries_v1000");
+    assert_eq!(fixture.collection().original_id, Some(old));
     assert_eq!(fixture.collection().settings.dimensions, Some(8));
     assert_eq!(fixture.step(ReembedStep::Finish { job }), CommandOutcome::Unchanged);
     assert!(matches!(fixture.step(ReembedStep::Cancel { collection: job }), CommandOutcome::Rejected(_)));

@@ -12,6 +12,7 @@ use cluster_tests::fixtures::embedding_server::{EmbeddingServer, POISON, Reply, 
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use futures::future::{join, join_all};
+use http::Method;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -95,6 +96,14 @@ async fn assert_found(client: &TestClient, namespace: &str, key: &str, value: &s
     assert!(hit["key"] == key && hit["score"].as_f64().unwrap() > 0.999, "{key} has the text {value:?}: {found}");
 }
 
+/// Appends an entry with a fixed idempotency key, and returns the entry's generated key.
+async fn append_once(client: &TestClient) -> String {
+    let request = client.request(Method::POST, &format!("{DOCS}/entries/append")).header("idempotency-key", "once");
+    let body = json!({"namespace": "log", "entries": [{"value": "appended once"}]});
+
+    text(&request.json(&body).send().await.expect(200).json()["results"][0]["key"])
+}
+
 /// Sends every kind of write until `stop` is set, checks each result, and returns the entries that remain.
 async fn write_until(client: &TestClient, writer: usize, stop: &AtomicBool) -> Expected {
     let mut expected = Expected::new();
@@ -168,6 +177,7 @@ async fn reembedding_under_load_fails_no_request_and_mixes_no_models() {
     let fixture = Fixture::start(ClusterOptions::new("reembed_load").coordinators(3)).await;
     fixture.create_docs(&json!({"embedder": "a", "text_index": {"language": "simple"}})).await;
     let before = fixture.stable_entries().await;
+    let appended_key = append_once(&fixture.client).await;
     let mut expected = read_all(&fixture.client, "a-16").await;
 
     // Most requests then span some time between embedding their text and reaching a table.
@@ -187,6 +197,7 @@ async fn reembedding_under_load_fails_no_request_and_mixes_no_models() {
     };
     let ((written, ()), ()) = join(load, jobs).await;
 
+    assert_eq!(append_once(&fixture.client).await, appended_key, "a retry after the switches must be replayed");
     expected.extend(written.into_iter().flatten());
     assert_eq!(read_all(&fixture.client, "c-24").await, expected);
     assert_eq!(fixture.stable_entries().await, before);
