@@ -1,4 +1,4 @@
-//! The catalog's record of recent events. See `docs/explanation/adr/0041-events-in-the-catalog.md`.
+//! The catalog's record of recent events. See `docs/explanation/adr/0039-events-in-the-catalog.md`.
 //!
 //! The state machine derives events from its own changes, so an event is committed together with its
 //! change, exactly once. No decision depends on them.
