@@ -137,6 +137,18 @@ impl CatalogNode {
         }
     }
 
+    /// Returns true if this coordinator was in contact with a majority and its leader a moment ago, and
+    /// can store the leader's changes.
+    pub fn is_in_quorum(&self) -> bool {
+        if self.is_leader() {
+            return self.is_confirmed_leader();
+        }
+
+        let leader = self.metrics().current_leader.map(CoordinatorId);
+        let reaches_leader = leader.is_some_and(|leader| self.shared().peers.is_up(leader));
+        reaches_leader && self.peer_levels().has_majority && self.has_caught_up() && !self.is_disk_stalled()
+    }
+
     /// Returns each responding peer that has [`PeerHealth::unready_reasons`].
     pub fn impaired_peers(&self) -> Vec<(CoordinatorId, Vec<String>)> {
         let peers = self.shared().peers.up.read().expect(UNPOISONED);

@@ -166,6 +166,8 @@ pub struct RegistrationResponse {
     /// The internal URLs of all coordinators. The agent falls back to those that it is not configured with.
     #[serde(default)]
     pub coordinators: Vec<String>,
+    /// Whether the coordinator is in contact with a majority and its leader, so that its catalog is current.
+    pub is_in_quorum: bool,
 }
 
 /// The shards and collections that should exist on a group's servers.

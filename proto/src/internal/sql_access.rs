@@ -4,6 +4,7 @@ use crate::{GroupId, SqlLoginName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 /// Agent endpoint: `PUT` takes a [`DesiredState`](super::agent::DesiredState), applies its SQL logins
 /// and returns a [`SqlAccessAck`].
@@ -15,6 +16,13 @@ pub const GROUP_REMOVAL_PATH: &str = "/agent/v1/group-removal";
 /// The `application_name` of the session in which an agent watches the logins' sessions. The session
 /// exists only while the agent runs, and so while it would stop a primary that has been replaced.
 pub const WATCHDOG_APPLICATION_NAME: &str = "atoll-watchdog";
+
+/// Replaces [`WATCHDOG_APPLICATION_NAME`] while the agent has no membership lease.
+pub const ISOLATED_WATCHDOG_APPLICATION_NAME: &str = "atoll-watchdog-isolated";
+
+/// The time for which an agent assumes that its group has not been removed, from the start of a
+/// registration that a coordinator in the quorum has accepted. It spans 2 registration intervals.
+pub const MEMBERSHIP_LEASE: Duration = Duration::from_secs(12);
 
 /// Names a group that the catalog has removed. A removal is permanent, so a late message does no harm.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

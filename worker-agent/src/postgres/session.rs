@@ -100,6 +100,11 @@ impl PgSession {
         self.run("disable track_counts", statement).await
     }
 
+    /// Changes the name under which `pg_stat_activity` shows this session.
+    pub async fn set_application_name(&self, name: &str) -> Result<(), PgError> {
+        self.query("name the session", "select set_config('application_name', $1, false)", &[&name]).await.map(drop)
+    }
+
     /// Executes a statement and returns the number of affected rows.
     pub async fn execute(
         &self,

@@ -19,7 +19,7 @@ use atoll_proto::internal::agent::{
     PostgresAddress, PostgresInfo, RegistrationRequest, RegistrationResponse, WorkerRegistration,
 };
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -106,13 +106,22 @@ impl WorkerRegistrar {
 
         let urls = self.worker.coordinator_urls();
         let url = urls[self.coordinator_index % urls.len()].clone();
+        let started_at = Instant::now();
         let result = client::register(&self.http_client, &url, &request).await;
 
         match result.and_then(|response| self.check_cluster_id(response)) {
             Ok(response) => {
                 self.consecutive_failures = 0;
                 self.unanswered.reset();
+
+                let is_in_quorum = response.is_in_quorum;
                 self.handle_response(&url, response).await;
+                if !is_in_quorum {
+                    self.coordinator_index = (self.coordinator_index + 1) % urls.len();
+                    return RETRY_DELAY.min(self.worker.config.poll_interval());
+                }
+
+                self.worker.renew_membership_lease(started_at);
                 self.worker.config.poll_interval()
             }
             Err(error) => {
@@ -205,7 +214,8 @@ impl WorkerRegistrar {
 
     /// Persists the cluster membership and the catalog, and starts applying the desired state.
     async fn handle_response(&mut self, url: &str, response: RegistrationResponse) {
-        let RegistrationResponse { cluster_id, worker, group, desired, stanza, coordinators } = response;
+        let RegistrationResponse { cluster_id, worker, group, desired, stanza, coordinators, is_in_quorum: _ } =
+            response;
 
         // Only a primary receives a stanza.
         let is_primary = stanza.is_some();

@@ -12,10 +12,12 @@ use crate::telemetry::AgentMetrics;
 use atoll_proto::internal::agent::PostgresInfo;
 use atoll_proto::internal::archive::Stanza;
 use atoll_proto::internal::catalog_copy::CatalogCopy;
+use atoll_proto::internal::sql_access::MEMBERSHIP_LEASE;
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 use tokio::sync::watch;
 
 /// The local worker's configuration, identity and runtime state.
@@ -38,6 +40,8 @@ pub struct WorkerContext {
     passive: AtomicBool,
     /// True once a coordinator has reported that the catalog removed this worker.
     removed: AtomicBool,
+    /// The start of the latest registration that a coordinator in the quorum has accepted.
+    membership_confirmed_at: Mutex<Option<Instant>>,
     connect_options: watch::Sender<ConnectOptions>,
     identity: Mutex<WorkerIdentity>,
     identity_file: PathBuf,
@@ -142,6 +146,7 @@ impl WorkerContext {
             stanza: OnceLock::new(),
             passive: AtomicBool::new(false),
             removed: AtomicBool::new(false),
+            membership_confirmed_at: Mutex::new(None),
             connect_options: watch::Sender::new(connect_options),
             identity: Mutex::new(identity),
             identity_file,
@@ -162,6 +167,16 @@ impl WorkerContext {
     /// Records the worker's removal until the agent stops.
     pub fn mark_removed(&self) {
         self.removed.store(true, Ordering::Release);
+    }
+
+    /// Returns false if the worker's group may have been removed without its agent's knowledge.
+    pub fn has_membership_lease(&self) -> bool {
+        self.membership_confirmed_at.lock().is_some_and(|confirmed_at| confirmed_at.elapsed() < MEMBERSHIP_LEASE)
+    }
+
+    /// Records that the worker was in the catalog at `confirmed_at`.
+    pub fn renew_membership_lease(&self, confirmed_at: Instant) {
+        *self.membership_confirmed_at.lock() = Some(confirmed_at);
     }
 
     /// Suspends or resumes the tasks that use the server.

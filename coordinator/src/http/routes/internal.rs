@@ -270,7 +270,9 @@ async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult
     let stanza =
         as_primary.map(|found| Stanza { cluster_id: cluster_id.clone(), group, group_name: found.name.clone() });
     let coordinators = routing.catalog.coordinators.values().map(|coordinator| coordinator.internal.clone()).collect();
-    let response = RegistrationResponse { cluster_id, worker: worker_id, group, desired, stanza, coordinators };
+    let is_in_quorum = node.is_in_quorum();
+    let response =
+        RegistrationResponse { cluster_id, worker: worker_id, group, desired, stanza, coordinators, is_in_quorum };
     Ok(json_response(to_json(&response)))
 }
 

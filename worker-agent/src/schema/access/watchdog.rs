@@ -3,7 +3,8 @@
 //! A session can disable its own timeouts, so PostgreSQL alone cannot keep it from stalling a cutover,
 //! a drop or `VACUUM`. The rules are in `sql/sessions.sql`. They also apply on managed standbys.
 //!
-//! `atoll sql link` reads a server only while this task's session exists.
+//! `atoll sql link` reads a server only while this task's session exists, and its reference collections
+//! only while the session's name shows that the agent has a membership lease.
 
 use super::snapshot_ages::SnapshotAges;
 use super::sql::roles;
@@ -12,7 +13,7 @@ use crate::postgres::error::PgError;
 use crate::server::idle_connection::IdleConnection;
 use crate::state::worker::WorkerContext;
 use atoll_proto::error_chain;
-use atoll_proto::internal::sql_access::WATCHDOG_APPLICATION_NAME;
+use atoll_proto::internal::sql_access::{ISOLATED_WATCHDOG_APPLICATION_NAME, WATCHDOG_APPLICATION_NAME};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -68,11 +69,14 @@ async fn check(
     idle_connection: &mut IdleConnection,
     snapshots: &mut SnapshotAges,
 ) -> Result<bool, PgError> {
+    let name =
+        if worker.has_membership_lease() { WATCHDOG_APPLICATION_NAME } else { ISOLATED_WATCHDOG_APPLICATION_NAME };
     let connect = async {
         let options = socket.cloned().unwrap_or_else(|| worker.connect_options());
-        options.open(&options.database, WATCHDOG_APPLICATION_NAME, STATEMENT_TIMEOUT, SESSION_OPTIONS).await
+        options.open(&options.database, name, STATEMENT_TIMEOUT, SESSION_OPTIONS).await
     };
     let session = idle_connection.take_or_connect(worker, Box::pin(connect)).await?;
+    session.set_application_name(name).await?;
 
     // This reads the desired state after the sessions, so that it includes a login that has just connected.
     let is_revoked = |role: &str| {

@@ -78,5 +78,13 @@ async fn register(
 
     let stanza = Stanza { cluster_id: cluster_id.clone(), group: GROUP, group_name: "g1".parse().unwrap() };
     let stanza = state.is_primary.then_some(stanza);
-    Json(RegistrationResponse { cluster_id, worker, group: GROUP, desired, stanza, coordinators: Vec::new() })
+    Json(RegistrationResponse {
+        cluster_id,
+        worker,
+        group: GROUP,
+        desired,
+        stanza,
+        coordinators: Vec::new(),
+        is_in_quorum: true,
+    })
 }

@@ -15,8 +15,8 @@ use atoll_core::catalog::{CatalogCommand, CommandRejection, Group};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::api::admin::{GroupInfo, GroupList, GroupState, MemberInfo, WalPositionInfo};
 use atoll_proto::internal::replication::{ReplayLag, WalPosition};
-use atoll_proto::internal::sql_access::GroupRemoval;
-use atoll_proto::{GroupId, WorkerId, error_chain};
+use atoll_proto::internal::sql_access::{GroupRemoval, MEMBERSHIP_LEASE};
+use atoll_proto::{Distribution, GroupId, WorkerId, error_chain};
 use axum::extract::State;
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -27,6 +27,9 @@ use tokio::time::Instant;
 const DEFAULT_COMPARE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The longest wait for a removed group to revoke its SQL logins. Reference collections accept no writes meanwhile.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Covers the age of a coordinator's contact with the quorum, and the delay with which an agent shows that
+/// its lease has ended.
+const LEASE_MARGIN: Duration = Duration::from_secs(5);
 
 /// List groups.
 #[utoipa::path(get, path = "/v1/admin/groups", tag = "admin",
@@ -144,7 +147,7 @@ pub(crate) async fn remove(
 }
 
 /// Removes the group, and has its primary revoke the SQL logins, which could read stale reference
-/// collections there. An agent that misses the message revokes them after its next registration.
+/// collections there. If its agent misses the message, waits until no link reads them any more.
 async fn commit_removal(app: &AppState, id: GroupId, lost: bool, options: &RequestOptions) -> ApiResult<()> {
     let routing = app.node.routing_table();
     commit_command(app, CatalogCommand::RemoveGroup { id, lost }, options).await?;
@@ -155,10 +158,25 @@ async fn commit_removal(app: &AppState, id: GroupId, lost: bool, options: &Reque
 
     let agents = AgentClient::with_relays(&app.node);
     let deadline = Instant::now() + REVOKE_TIMEOUT;
-    if let Err(error) = agents.report_group_removal(&catalog.primary(group).agent_url, &removal, deadline).await {
-        tracing::info!(group = %group.name, error = error_chain(&error), "failed to report the removal to the group");
+    let Err(error) = agents.report_group_removal(&catalog.primary(group).agent_url, &removal, deadline).await else {
+        return Ok(());
+    };
+
+    tracing::info!(group = %group.name, error = error_chain(&error), "failed to report the removal to the group");
+    if may_serve_links(&routing, id) {
+        tokio::time::sleep(MEMBERSHIP_LEASE + LEASE_MARGIN).await;
     }
     Ok(())
+}
+
+/// Returns true if `atoll sql link` can have linked a reference collection on this group.
+fn may_serve_links(routing: &RoutingTable, id: GroupId) -> bool {
+    let mut distributions = routing.catalog.collections.values().map(|collection| collection.settings.distribution);
+    let has_references = distributions.any(|distribution| distribution == Distribution::Reference);
+
+    has_references
+        && !routing.catalog.sql_logins.is_empty()
+        && routing.reference().is_some_and(|route| route.group == id)
 }
 
 async fn set_state(

@@ -93,8 +93,8 @@ begin
         select * from jsonb_to_recordset(plan -> 'servers') as (name text, "group" text)
          where plan -> 'tables' @> jsonb_build_array(jsonb_build_object('server', name))
     loop
-        execute format('select exists (select from %I.%I where application_name = %L)',
-                       table_schema, server.name, plan ->> 'watchdog')
+        execute format('select exists (select from %I.%I where application_name in (%L, %L))',
+                       table_schema, server.name, plan ->> 'watchdog', plan ->> 'isolated_watchdog')
            into has_agent;
 
         if not has_agent then

@@ -4,7 +4,7 @@ use crate::output::error::CommandError;
 use atoll_client::Client;
 use atoll_proto::api::collection::{CollectionList, CollectionState};
 use atoll_proto::api::sql::{SqlShard, SqlShardList};
-use atoll_proto::internal::sql_access::WATCHDOG_APPLICATION_NAME;
+use atoll_proto::internal::sql_access::{ISOLATED_WATCHDOG_APPLICATION_NAME, WATCHDOG_APPLICATION_NAME};
 use atoll_proto::{CollectionName, Distribution, SqlLoginName, VectorType};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -40,6 +40,8 @@ pub(super) struct LinkPlan<'a> {
     pub(super) ca_file: Option<&'a str>,
     /// The `application_name` of the session that shows that a server's agent is running.
     watchdog: &'static str,
+    /// The name of that session while the agent's group may have been removed.
+    isolated_watchdog: &'static str,
     servers: Vec<ForeignServer<'a>>,
     tables: Vec<ForeignTable<'a>>,
 }
@@ -65,6 +67,7 @@ struct ForeignTable<'a> {
     schema: &'a str,
     collection: &'a CollectionName,
     remote_table: &'a CollectionName,
+    is_reference: bool,
     vector_type: Option<&'static str>,
 }
 
@@ -119,6 +122,7 @@ impl Layout {
                 schema: &source.schema,
                 collection,
                 remote_table: table,
+                is_reference: *distribution == Distribution::Reference,
                 vector_type: *vector_type,
             }));
         }
@@ -130,6 +134,7 @@ impl Layout {
             role: login.role(),
             ca_file,
             watchdog: WATCHDOG_APPLICATION_NAME,
+            isolated_watchdog: ISOLATED_WATCHDOG_APPLICATION_NAME,
             servers,
             tables,
         }

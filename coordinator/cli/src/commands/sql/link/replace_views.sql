@@ -20,29 +20,34 @@ begin
     -- returns its input, but is never sent to a worker, so all conditions on `metadata` run here.
     --
     -- Only its agent stops a replaced primary. Each query therefore first checks that the agents are running.
+    -- A removed group has no shards, but keeps its reference collections, so those also need the agent's lease.
     for target in
         with branches as (
-            select collection, server,
+            select collection, server, is_reference,
                    format('select namespace, key, value collate "default" as value, metadata #> ''{}'' as metadata, '
                           'tags, version, created_at, updated_at, expires_at, ttl_seconds%s from %I.%I',
                           case when vector_type is not null then ', embedding' end,
                           plan ->> 'table_schema', name) as query
-              from jsonb_to_recordset(plan -> 'tables') as (name text, server text, collection text, vector_type text)),
+              from jsonb_to_recordset(plan -> 'tables')
+                     as (name text, server text, collection text, vector_type text, is_reference boolean)),
         agent_checks as (
-            select name as server,
-                   format('(select case when exists (select from %I.%I where application_name = %L) '
+            select name as server, is_reference,
+                   format('(select case when exists (select from %I.%I where application_name = any (%L)) '
                           'then true else %I._fail(%L) end)',
-                          plan ->> 'table_schema', name, plan ->> 'watchdog', link_schema,
-                          format('the linked primary of group %s has no running agent, and may have been replaced; '
-                                 'run `atoll sql link` again', "group")) as condition
-              from jsonb_to_recordset(plan -> 'servers') as (name text, "group" text)),
+                          plan ->> 'table_schema', name, session_names, link_schema,
+                          format('the linked primary of group %s has no running agent%s; run `atoll sql link` again',
+                                 "group", consequence)) as condition
+              from jsonb_to_recordset(plan -> 'servers') as (name text, "group" text),
+                   (values (false, array[plan ->> 'watchdog', plan ->> 'isolated_watchdog'], ', and may have been replaced'),
+                           (true, array[plan ->> 'watchdog'], ' that reaches the coordinators, and may have been removed'))
+                     as rules (is_reference, session_names, consequence)),
         definitions as (
             select collection,
                    format('select * from (%s %s where false) as entries where %s',
                           string_agg(query || ' where expires_at is null or expires_at > now() union all ', '' order by query),
                           min(query), string_agg(distinct condition, ' and ')) as query
               from branches
-              join agent_checks using (server)
+              join agent_checks using (server, is_reference)
              group by collection)
         select coalesce(collection, old_view) as name, query, old_view is not null as is_linked
           from definitions

@@ -212,6 +212,35 @@ async fn stale_link_fails_once_the_group_with_the_serving_copy_is_removed() {
     cluster.finish(&[ACCESS_RETRY_LOG, "registration rejected"]).await;
 }
 
+/// A group in this state could be removed without its agent's knowledge.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres_fdw"]
+async fn reference_view_fails_while_its_agent_reaches_no_coordinator_in_the_quorum() {
+    let options = ClusterOptions { shards: 1, ..ClusterOptions::new("link_isolated") };
+    let cluster = Cluster::start(options.coordinators(3)).await;
+    let database = UserDatabase::start(&cluster).await;
+    create_labels(&cluster.client()).await;
+    database.link(&[]).await.expect(0);
+    assert_eq!(database.rows(LABELS).await, WORDS);
+
+    // The remaining coordinator still accepts registrations.
+    let majority = &cluster.layout().coordinators[1..];
+    majority.iter().for_each(|coordinator| signal(coordinator.pid, Signal::STOP));
+    poll::until("the view to fail", TIMEOUT, async || match sql::try_rows(&database.url, LABELS).await {
+        Err(error) if error.contains("that reaches the coordinators") => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+    database.assert_equals_single_table().await;
+
+    majority.iter().for_each(|coordinator| signal(coordinator.pid, Signal::CONT));
+    wait_for_rows(&database.url, LABELS, &WORDS).await;
+
+    database.server.kill().await;
+    let other_logs = [ACCESS_RETRY_LOG, r#""target":"openraft::"#, "not registered"];
+    cluster.finish(&[&WORKER_LOSS_LOGS[..], &other_logs[..]].concat()).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs postgres_fdw"]
 async fn view_omits_expired_rows_that_are_still_stored() {
