@@ -1,4 +1,5 @@
-//! Keeps results small enough for a language model's context. Sizes are characters of JSON.
+//! Keeps results small enough for a language model's context. Sizes are those of a reply's text content:
+//! JSON that is escaped again as a string. A character counts with its UTF-8 bytes, as some hosts do.
 
 use super::results::{Memory, MemoryField};
 use serde::Serialize;
@@ -12,7 +13,7 @@ pub(super) const CONTENT_CHARS: usize = MAX_RESULT_CHARS - ENVELOPE_CHARS;
 /// Memories are left out of a result before their fields get shorter than this.
 const MIN_FIELD_CHARS: usize = 400;
 /// The room for a memory's `shortened` member, and for the comma after the memory.
-const MARK_CHARS: usize = 48;
+const MARK_CHARS: usize = 56;
 /// Ends a shortened value.
 const ELLIPSIS: char = '…';
 
@@ -84,7 +85,7 @@ fn largest_field_limit(sizes: &[MemorySize], room_chars: usize) -> usize {
 
 fn shorten_fields(memory: &mut Memory, limit_chars: usize) {
     if let Some(value) = memory.value.as_mut().filter(|value| json_chars(value) > limit_chars) {
-        value.truncate(leading_text(value, limit_chars - 1).len());
+        value.truncate(leading_text(value, limit_chars - ELLIPSIS.len_utf8()).len());
         value.push(ELLIPSIS);
         memory.shortened.push(MemoryField::Value);
     } else {
@@ -120,13 +121,14 @@ pub(super) fn count_fitting<T: Serialize>(items: &[T], room_chars: usize) -> usi
 
 /// Returns the longest start of `text` that fits in `room_chars` as a JSON string.
 pub(super) fn leading_text(text: &str, room_chars: usize) -> &str {
-    let mut used_chars = "\"\"".len();
+    let mut used_chars = json_chars(&"");
     for (offset, character) in text.char_indices() {
         used_chars += match character {
-            '"' | '\\' | '\n' | '\r' | '\t' => 2,
-            // The escape has the form `\u0001`.
-            '\0'..='\u{1f}' => 6,
-            _ => 1,
+            '"' | '\\' => 4,
+            '\n' | '\r' | '\t' => 3,
+            // The escape has the form `\\u0001`.
+            '\0'..='\u{1f}' => 7,
+            _ => character.len_utf8(),
         };
         if used_chars > room_chars {
             return &text[..offset];
@@ -136,9 +138,10 @@ pub(super) fn leading_text(text: &str, room_chars: usize) -> &str {
     text
 }
 
-/// Returns the size of `value` as compact JSON.
+/// Returns the size of `value` as compact JSON within a JSON string.
 pub(super) fn json_chars(value: &impl Serialize) -> usize {
-    serde_json::to_string(value).expect("a result's maps have string keys").chars().count()
+    let json = serde_json::to_string(value).expect("a result's maps have string keys");
+    json.len() + json.matches(['"', '\\']).count()
 }
 
 #[cfg(test)]
@@ -167,6 +170,17 @@ mod tests {
             assert_eq!(memory.shortened, [MemoryField::Value]);
             assert_eq!(memory.excerpt.as_deref(), Some("a match"));
             assert!(memory.value.as_ref().unwrap().ends_with(ELLIPSIS));
+        }
+    }
+
+    #[test]
+    fn part_of_any_text_fits_after_it_is_escaped_twice() {
+        for filler in ["x", "\"", "\\", "\n", "\u{1}", "語", "😀"] {
+            let text = filler.repeat(30_000);
+            let part = json!(leading_text(&text, CONTENT_CHARS)).to_string();
+
+            let reply_chars = json!(part).to_string().len() - "\"\"".len();
+            assert!((CONTENT_CHARS - 7..=CONTENT_CHARS).contains(&reply_chars), "{filler:?}: {reply_chars}");
         }
     }
 
