@@ -218,7 +218,8 @@ begin
         return null;
     end if;
 
-    if new.value ~ '[^[:space:]]' then
+    -- A text of only Unicode white space gets no vector.
+    if new.value ~ '[^\u0009-\u000d \u0085\u00a0\u1680\u2000-\u200a\u2028\u2029\u202f\u205f\u3000]' then
         digest := 0;
     elsif tg_argv[2]::boolean then
         digest := case when new.embedding is not null then 1 end;

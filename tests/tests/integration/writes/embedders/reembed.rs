@@ -273,6 +273,7 @@ async fn check_missing_vectors(Fixture { client, cli, server, .. }: &Fixture) {
     client.put(&entry_path("docs", "n0", "image"), &json!({"vector": vec![1.5; 24]})).await.expect(201);
     client.put(&entry_path("docs", "n0", "long"), &json!({"value": POISON})).await.expect(201);
     client.put(&entry_path("docs", "n0", "empty"), &json!({})).await.expect(201);
+    client.put(&entry_path("docs", "n0", "blank"), &json!({"value": "\u{a0}\u{3000}\u{2007}"})).await.expect(201);
     server.script(&[Reply::RejectPoison(400)]);
 
     let blocked = cli.run(&command).await.expect(1);
@@ -284,5 +285,6 @@ async fn check_missing_vectors(Fixture { client, cli, server, .. }: &Fixture) {
 
     cli.run(&[&command[..], &["--allow-missing-vectors"]].concat()).await.expect(0).expect_stdout(&["a-16"]);
     assert_eq!(stored_vector(client, "docs", "n0", "image").await, Value::Null);
+    assert_eq!(stored_vector(client, "docs", "n0", "blank").await, Value::Null);
     assert_found(client, "n0", "later", "later").await;
 }
