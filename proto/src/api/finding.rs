@@ -80,6 +80,8 @@ pub enum FindingCode {
     SettingIgnored,
     /// A coordinator lacks a collection's embedder, or has it with another model than that of the vectors.
     EmbedderMismatch,
+    /// A re-embedding job waits for an operator, or is retrying a failure.
+    ReembedStalled,
     /// A standby is not in sync, so it cannot be promoted.
     StandbyNotInSync,
     /// A worker's data directory was restored from an older snapshot or backup.

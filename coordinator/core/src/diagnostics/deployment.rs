@@ -1,11 +1,13 @@
 //! Findings about how a cluster is deployed: data with a single copy, replicas that can fail together,
-//! open access, settings without effect, and embedders that do not fit their collections.
+//! open access, settings without effect, embedders that do not fit their collections, and stalled
+//! re-embedding jobs.
 //!
 //! The first two skip workers on loopback addresses, which belong to a cluster on one machine.
 
 use crate::catalog::{Catalog, Collection, Group, Worker};
 use atoll_proto::api::admin::WorkerMode;
 use atoll_proto::api::finding::{Finding, FindingCode, Severity};
+use atoll_proto::api::reembed::{ReembedPhase, ReembedStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The settings of one coordinator that its findings depend on.
@@ -29,6 +31,7 @@ pub fn deployment_findings(catalog: &Catalog, settings: &DeploymentSettings) -> 
     }
 
     findings.extend(catalog.collections.values().filter_map(|collection| embedder_finding(collection, settings)));
+    findings.extend(catalog.collections.values().filter_map(reembed_finding));
 
     let owners: BTreeSet<_> = catalog.placements.values().map(|placement| placement.group).collect();
     let groups = owners.iter().map(|id| &catalog.groups[id]).filter(|group| !is_on_loopback(catalog.primary(group)));
@@ -96,6 +99,31 @@ fn embedder_finding(collection: &Collection, settings: &DeploymentSettings) -> O
         code: FindingCode::EmbedderMismatch,
         subject: format!("collection {name}"),
         detail: format!("this coordinator cannot embed text for collection {name}: {cause}"),
+        action,
+    })
+}
+
+/// Reports a re-embedding job that does not advance. It holds up all moves meanwhile.
+fn reembed_finding(collection: &Collection) -> Option<Finding> {
+    let name = &collection.name;
+    let ReembedStatus { embedder, progress, .. } = collection.reembed_status()?;
+
+    let (cause, action) = match (progress.phase, progress.problem) {
+        (ReembedPhase::Cancelling, _) => return None,
+        (ReembedPhase::Switching, Some(problem)) => (problem, "remove the cause; the job then finishes".to_owned()),
+        (_, Some(problem)) => (problem, format!("remove the cause, or run `atoll collection reembed {name} --cancel`")),
+        (ReembedPhase::Blocked, None) => (
+            format!("{} of the entries would have no vector", progress.missing_vectors),
+            format!("run `atoll collection reembed {name} --embedder {embedder}`, which names one and your options"),
+        ),
+        (_, None) => return None,
+    };
+
+    Some(Finding {
+        severity: Severity::Warning,
+        code: FindingCode::ReembedStalled,
+        subject: format!("collection {name}"),
+        detail: format!("the re-embedding of collection {name} does not advance, and shard moves wait for it: {cause}"),
         action,
     })
 }

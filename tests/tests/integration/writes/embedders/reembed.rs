@@ -278,6 +278,7 @@ async fn check_missing_vectors(Fixture { client, cli, server, .. }: &Fixture) {
 
     let blocked = cli.run(&command).await.expect(1);
     blocked.expect_stderr(&["2 of the entries would have no vector", "\"image\"", "--allow-missing-vectors"]);
+    findings::wait_for(client, "reembed-stalled", &["collection docs", "2 of the entries"]).await;
 
     cli.run(&["collection", "reembed", "docs", "--cancel"]).await.expect(0).expect_stdout(&["c-24"]);
     assert_eq!(stored_vector(client, "docs", "n0", "image").await, json!(vec![1.5; 24]));
