@@ -219,6 +219,12 @@ impl DesiredState {
         self.collections.iter().find(|collection| collection.id == mirror.source)
     }
 
+    /// Returns true if another collection's tables accept no writes until those of `dropped` are gone.
+    pub fn is_superseded(&self, dropped: CollectionId) -> bool {
+        let mut mirrors = self.mirrors.iter().filter(|mirror| mirror.source == dropped);
+        mirrors.any(|mirror| self.collections.iter().any(|collection| collection.id == mirror.target))
+    }
+
     /// Returns the schema names of the group's shards.
     pub fn shard_schemas(&self) -> Vec<String> {
         self.shards.iter().map(|shard| shard_schema(shard.shard, shard.generation)).collect()

@@ -34,6 +34,8 @@ pub enum CancelPolicy {
     Agent,
     /// Also terminates the coordinators' backends. Used for a table that the catalog has dropped.
     AgentAndCoordinators,
+    /// Terminates the backends of all roles. Used if writes fail until the statement has run.
+    Everyone,
 }
 
 /// Runs `statements` in one transaction, and retries while other sessions block it.
@@ -97,6 +99,7 @@ impl Blocker {
             CancelPolicy::Never => false,
             CancelPolicy::Agent => self.is_agent,
             CancelPolicy::AgentAndCoordinators => self.is_agent || self.is_coordinator,
+            CancelPolicy::Everyone => true,
         };
         self.is_old && !is_cancelled
     }
@@ -127,11 +130,15 @@ async fn cancel_blockers(session: &PgSession, table: &str, cancel_policy: Cancel
     let role_to_terminate = match cancel_policy {
         CancelPolicy::Never => return Ok(()),
         CancelPolicy::Agent => None,
-        CancelPolicy::AgentAndCoordinators => Some(COORDINATOR_ROLE),
+        CancelPolicy::AgentAndCoordinators | CancelPolicy::Everyone => Some(COORDINATOR_ROLE),
     };
+    let includes_others = cancel_policy == CancelPolicy::Everyone;
 
     let statement = include_str!("cancel_blockers.sql");
-    match session.query("cancel the sessions that block a table", statement, &[&table, &role_to_terminate]).await {
+    match session
+        .query("cancel the sessions that block a table", statement, &[&table, &role_to_terminate, &includes_others])
+        .await
+    {
         Ok(cancelled) if cancelled.is_empty() => Ok(()),
         Ok(cancelled) => {
             tracing::info!(table, sessions = cancelled.len(), "cancelled the sessions that blocked a table");

@@ -22,6 +22,7 @@ macro_rules! parameters {
 }
 
 parameters! {
+    bool => BOOL,
     i32 => INT4,
     i64 => INT8,
     f64 => FLOAT8,

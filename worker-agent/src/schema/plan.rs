@@ -111,6 +111,8 @@ pub enum SchemaStep {
     StopMirror(CollectionName),
     /// Drops the table of a dropped collection.
     DropTable(CollectionName),
+    /// Drops the old table of a re-embedding job. The shard accepts no writes to the collection until then.
+    DropSupersededTable(CollectionName),
 }
 
 impl SchemaStep {
@@ -120,9 +122,10 @@ impl SchemaStep {
             Self::CreateSchema | Self::MarkEmptied => IDEMPOTENCY_TABLE,
             Self::CreateTable(collection) | Self::ReplaceTable(collection) => collection.name.as_str(),
             Self::CreateMirror { source, .. } => source.name.as_str(),
-            Self::SetDurability { collection, .. } | Self::StopMirror(collection) | Self::DropTable(collection) => {
-                collection.as_str()
-            }
+            Self::SetDurability { collection, .. }
+            | Self::StopMirror(collection)
+            | Self::DropTable(collection)
+            | Self::DropSupersededTable(collection) => collection.as_str(),
         }
     }
 }
@@ -263,6 +266,9 @@ fn plan_steps(
         }
 
         match tables.get(dropped.name.as_str()).map(|table| table.collection) {
+            Some(Some(id)) if id == dropped.id && desired.is_superseded(id) => {
+                changes.push(SchemaStep::DropSupersededTable(dropped.name.clone()));
+            }
             Some(Some(id)) if id == dropped.id => {
                 changes.extend(desired.mirror_source(id).map(|source| SchemaStep::StopMirror(source.name.clone())));
                 changes.push(SchemaStep::DropTable(dropped.name.clone()));

@@ -95,9 +95,10 @@ impl Catalog {
         if let Some(job) = &collection.reembed {
             let other = &job.other;
             tables.push((other.id, &other.name, &other.settings, is_dropping || job.state != ReembedState::Building));
-            if job.state != ReembedState::Switched {
-                desired.mirrors.push(Mirror { source: id, target: other.id });
-            }
+            desired.mirrors.push(match job.state {
+                ReembedState::Building | ReembedState::Cancelling => Mirror { source: id, target: other.id },
+                ReembedState::Switched => Mirror { source: other.id, target: id },
+            });
         }
 
         for (id, name, settings, is_dropping) in tables {

@@ -81,7 +81,9 @@ async fn execute_steps(session: &PgSession, schema: &str, steps: &[SchemaStep]) 
         SchemaStep::SetDurability { .. } => format!("change the durability of the table {schema}.{name}"),
         SchemaStep::CreateMirror { .. } => format!("start to mirror the table {schema}.{name}"),
         SchemaStep::StopMirror(_) => format!("stop mirroring the table {schema}.{name}"),
-        SchemaStep::ReplaceTable(_) | SchemaStep::DropTable(_) => format!("drop the table {schema}.{name}"),
+        SchemaStep::ReplaceTable(_) | SchemaStep::DropTable(_) | SchemaStep::DropSupersededTable(_) => {
+            format!("drop the table {schema}.{name}")
+        }
     };
 
     let mut statements = format!("select pg_advisory_xact_lock_shared({STEP_LOCK_CLASS}, 0);\n");
@@ -100,6 +102,7 @@ fn cancel_policy(step: &SchemaStep) -> Option<CancelPolicy> {
             Some(CancelPolicy::Agent)
         }
         SchemaStep::ReplaceTable(_) | SchemaStep::DropTable(_) => Some(CancelPolicy::AgentAndCoordinators),
+        SchemaStep::DropSupersededTable(_) => Some(CancelPolicy::Everyone),
     }
 }
 
@@ -114,6 +117,8 @@ fn step_sql(schema: &str, step: &SchemaStep) -> String {
         SchemaStep::SetDurability { collection, logged } => ddl::set_durability(schema, collection, *logged),
         SchemaStep::CreateMirror { source, target } => mirror::create(schema, source, target),
         SchemaStep::StopMirror(source) => mirror::stop(schema, source),
-        SchemaStep::DropTable(collection) => ddl::drop_table(schema, collection),
+        SchemaStep::DropTable(collection) | SchemaStep::DropSupersededTable(collection) => {
+            ddl::drop_table(schema, collection)
+        }
     }
 }

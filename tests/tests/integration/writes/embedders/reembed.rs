@@ -7,7 +7,8 @@ use super::{stored_vector, to_ndjson};
 use cluster_tests::api::command_line::CommandLine;
 use cluster_tests::api::entries::{entry_path, statuses};
 use cluster_tests::api::findings;
-use cluster_tests::cluster::{moves, sql};
+use cluster_tests::cluster::moves;
+use cluster_tests::cluster::sql::{self, SqlSession};
 use cluster_tests::fixtures::embedding_server::{EmbeddingServer, POISON, Reply, vector_by};
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
@@ -215,6 +216,7 @@ async fn interrupted_job_resumes_and_a_blocked_job_can_be_cancelled() {
 
     check_interruption(&mut fixture).await;
     check_missing_vectors(&fixture).await;
+    check_locked_old_table(&fixture).await;
 
     fixture.client.delete(DOCS).await.expect(200);
     assert_eq!(fixture.tables().await, [""; 0]);
@@ -288,4 +290,23 @@ async fn check_missing_vectors(Fixture { client, cli, server, .. }: &Fixture) {
     assert_eq!(stored_vector(client, "docs", "n0", "image").await, Value::Null);
     assert_eq!(stored_vector(client, "docs", "n0", "blank").await, Value::Null);
     assert_found(client, "n0", "later", "later").await;
+}
+
+/// A transaction like that of `pg_dump` must not keep the shards from accepting writes after the switch.
+async fn check_locked_old_table(Fixture { cluster, client, cli, .. }: &Fixture) {
+    let table = text(&client.get(DOCS).await.expect(200).json()["table"]);
+    let mut sessions = Vec::new();
+    for worker in cluster.layout().workers {
+        let list = format!("select string_agg(oid::regclass::text, ',') from pg_class where relname = '{table}'");
+        let tables = sql::rows(&worker.owner_dsn(), &list).await.remove(0);
+
+        let session = SqlSession::open(&worker.owner_dsn()).await;
+        session.run(&format!("begin; lock table {tables} in access share mode")).await;
+        sessions.push(session);
+    }
+
+    cli.run(&["collection", "reembed", "docs", "--embedder", "b", "--allow-missing-vectors"]).await.expect(0);
+
+    client.put(&entry_path("docs", "n0", "last"), &json!({"value": "last"})).await.expect(201);
+    assert_eq!(stored_vector(client, "docs", "n0", "last").await, vector_by("b-16", "last"));
 }
