@@ -62,7 +62,15 @@ fn validate_entry(
     mut entry: NewEntry,
     restored: Option<RestoredFields>,
 ) -> Result<ParsedLine, Box<Problem>> {
-    discard_foreign_vector(settings, &mut entry)?;
+    // A backup names its model if it has one. If it has none, it predates the collection's model.
+    let has_other_model = match (&entry.vector_model, &settings.model) {
+        (Some(theirs), Some(ours)) => theirs != ours,
+        (None, Some(_)) => restored.is_some(),
+        (_, None) => false,
+    };
+    if has_other_model {
+        discard_foreign_vector(settings, &mut entry, restored.is_some())?;
+    }
 
     let mut errors: Vec<FieldError> = Vec::new();
     let fields = EntryFields {
@@ -81,8 +89,8 @@ fn validate_entry(
     }
     validate::check_fields(&fields, settings, "", &mut errors);
 
-    // A restore never embeds, because it must reproduce the backup exactly.
-    let is_embedded = settings.embedder.is_some() && restored.is_none();
+    // A restore embeds only if it cannot reproduce the backup exactly.
+    let is_embedded = settings.embedder.is_some() && (restored.is_none() || has_other_model);
     if settings.dimensions.is_some() && entry.vector.is_none() && !is_embedded {
         let detail = "an imported entry requires a vector; send `\"vector\": null` to store it without one".to_owned();
         errors.push(FieldError { pointer: "/vector".to_owned(), detail });
@@ -96,25 +104,28 @@ fn validate_entry(
 }
 
 /// Removes a vector of another model than the collection's, so that the entry's text is embedded. Fails
-/// if that is impossible.
-fn discard_foreign_vector(settings: &CollectionSettings, entry: &mut NewEntry) -> Result<(), Box<Problem>> {
-    let (Some(Some(_)), Some(theirs), Some(ours)) = (&entry.vector, &entry.vector_model, &settings.model) else {
-        return Ok(());
-    };
-    if theirs == ours {
-        return Ok(());
-    }
-
+/// if that is impossible. A restored text without a vector is embedded too, as re-embedding would have done.
+fn discard_foreign_vector(
+    settings: &CollectionSettings,
+    entry: &mut NewEntry,
+    is_restored: bool,
+) -> Result<(), Box<Problem>> {
+    let has_vector = matches!(entry.vector, Some(Some(_)));
     let has_text = entry.value.as_deref().is_some_and(|text| !text.trim().is_empty());
-    if !has_text || settings.embedder.is_none() {
+    let can_embed = has_text && settings.embedder.is_some();
+
+    if has_vector && !can_embed {
+        let ours = settings.model.as_deref().unwrap_or_default();
         let detail = format!(
             "the vector is from another model than the collection's ({ours}), and a new one needs a text and an \
-             embedder; if both models are the same, remove vector_model"
+             embedder; if both models are the same, set vector_model to {ours}"
         );
         return Err(Box::new(Problem::invalid("/vector_model", detail)));
     }
 
-    entry.vector = None;
+    if can_embed && (has_vector || is_restored) {
+        entry.vector = None;
+    }
     Ok(())
 }
 

@@ -185,14 +185,16 @@ async fn check_import_and_restore(client: &TestClient, server: &EmbeddingServer)
     }
 
     let written = json!({"version": 1, "created_at": "2026-01-02T03:04:05Z", "updated_at": "2026-01-02T03:04:05Z"});
-    let lines = to_ndjson(&[
-        json!({"entry": {"namespace": "backup", "key": "null", "value": "cat", "vector": null}, "written": written}),
-        json!({"entry": {"namespace": "backup", "key": "omitted", "value": "cat"}, "written": written}),
-    ]);
+    let model = client.get("/v1/collections/c").await.expect(200).json()["model"].clone();
+    let entries = [
+        json!({"namespace": "backup", "key": "null", "value": "cat", "vector": null, "vector_model": model}),
+        json!({"namespace": "backup", "key": "omitted", "value": "cat", "vector_model": model}),
+    ];
+    let lines = to_ndjson(&entries.map(|entry| json!({"entry": entry, "written": written})));
     let restore = client.request(Method::POST, "/v1/collections/c/restore").body("application/x-ndjson", lines);
     let report = restore.send().await.expect(200).lines().pop().unwrap();
     assert_eq!((&report["written"], &report["failed"]), (&json!(1), &json!(1)), "{report}");
-    assert_eq!(server.take_inputs(), json!([]), "a restore must not embed");
+    assert_eq!(server.take_inputs(), json!([]), "a restore with the same model must not embed");
 }
 
 /// Searches the namespace `pets`, and returns the first hit's key.

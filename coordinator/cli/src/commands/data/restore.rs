@@ -26,7 +26,7 @@ Creates missing collections and restores entries with their original versions an
 target cluster can have different servers and a different number of shards. Expired entries are
 skipped. An existing collection must match the backup's dimensions, metric, vector type and
 distribution. It keeps its other settings, except that an empty `memory_entries` with its initial
-settings takes the backup's.
+settings takes the backup's. If the collection has another model by now, the texts are embedded again.
 
 Without --collection and --namespace, the command also restores the aliases, the isolated and spread
 namespaces and the rebalancing policy, unless the cluster has its own. It lists what it left out.
@@ -215,19 +215,21 @@ fn print_counts(collections: &[(BackupCollection, u64)], output: &CliOutput) -> 
 }
 
 /// Creates the collection unless a compatible one exists. An existing collection keeps its
-/// settings, except for the unused default collection. Fails if an immutable setting or the
-/// model differs.
+/// settings, except for the unused default collection. Fails if an immutable setting differs.
 async fn ensure_collection(client: &Client, saved: &BackupCollection) -> Result<(), CommandError> {
     let request_path = path::collection(&saved.name, "");
     let put = async || client.put(&request_path, &saved.settings).await.map(drop).map_err(CommandError::from);
 
-    let (existing, was_reembedded) = match client.get_collection(&saved.name).await {
-        Ok(info) => (info.settings, info.table.is_some()),
+    let existing = match client.get_collection(&saved.name).await {
+        Ok(info) => info.settings,
         Err(error) if error.is(ProblemCode::CollectionNotFound) => return put().await,
         Err(error) => return Err(error.into()),
     };
 
-    if let Some(field) = existing.changed_immutable_field(&saved.settings) {
+    let other_model = existing.model.as_ref().filter(|_| existing.model != saved.settings.model);
+    let dimensions = if other_model.is_some() { existing.dimensions } else { saved.settings.dimensions };
+    if let Some(field) = existing.changed_immutable_field(&CollectionSettings { dimensions, ..saved.settings.clone() })
+    {
         return Err(CommandError::Failed(format!(
             "collection {} already exists with {field} {}, but the backup has {}; drop it first, or select other \
              collections with --collection",
@@ -237,18 +239,9 @@ async fn ensure_collection(client: &Client, saved: &BackupCollection) -> Result<
         )));
     }
 
-    // Vectors without a recorded model may be from the collection's model, unless it was re-embedded.
-    if let Some(model) = &existing.model
-        && saved.settings.model.as_ref().map_or(was_reembedded, |saved_model| saved_model != model)
-    {
-        return Err(CommandError::Failed(format!(
-            "collection {} has vectors of the model {model}, and the backup has vectors of another model; restore \
-             into another cluster and move the entries with `atoll export` and `atoll import`, or select other \
-             collections with --collection",
-            saved.name
-        )));
+    if let Some(model) = other_model {
+        return report_other_model(&saved.name, model, &existing);
     }
-
     if existing == saved.settings {
         return Ok(());
     }
@@ -262,6 +255,19 @@ async fn ensure_collection(client: &Client, saved: &BackupCollection) -> Result<
         "warning: collection {name} keeps its settings, which differ from the backup's; use `atoll \
          collection create {name} …` to change them to {settings}"
     ));
+    Ok(())
+}
+
+/// Says that the backup's vectors will be replaced with those of `model`. Fails if no embedder can do that.
+fn report_other_model(name: &CollectionName, model: &str, existing: &CollectionSettings) -> Result<(), CommandError> {
+    let difference = format!("collection {name} has vectors of the model {model}, and the backup does not");
+    if existing.embedder.is_none() {
+        return Err(CommandError::Failed(format!(
+            "{difference}; give the collection its embedder, or select other collections with --collection"
+        )));
+    }
+
+    print_stderr(format_args!("{difference}; the restored texts are embedded again"));
     Ok(())
 }
 

@@ -74,8 +74,12 @@ async fn fill_spool(
     mut spool: SpoolWriter,
 ) -> Result<(), RequestError> {
     let mut chunk = Vec::new();
+    let mut model = None;
     while let Some(item) = items.recv().await {
-        let line = to_backup_line(item?);
+        let line = to_backup_line(item?, model.as_ref());
+        if let BackupLine::Control(BackupControlLine::Collection(collection)) = &line {
+            model.clone_from(&collection.settings.model);
+        }
         chunk.extend_from_slice(&encode_line(&line));
 
         // The header is sent at once, and the trailer ends the last chunk.
@@ -101,8 +105,8 @@ async fn drain_spool(app: &AppState, mut spool: SpoolReader, sender: &NdjsonSend
 /// Restore entries from a backup.
 ///
 /// Send the backup's entry lines for this collection. Entries keep their original versions and
-/// timestamps, and existing entries are not overwritten. The response has the same format as for an
-/// import.
+/// timestamps, and existing entries are not overwritten. If the collection has another model by now,
+/// the texts are embedded again. The response has the same format as for an import.
 #[utoipa::path(post, path = "/v1/collections/{c}/restore", tag = "backup", params(("c" = CollectionName, Path)),
     request_body(content = BackupEntry, content_type = "application/x-ndjson"),
     responses((status = 200, description = "Progress reports, one per line", body = ImportProgress,
@@ -133,7 +137,8 @@ struct Base64Vector {
     b64: String,
 }
 
-fn to_backup_line(item: BackupItem) -> BackupLine {
+/// Each entry states its collection's `model`, because a restore receives only the entries' lines.
+fn to_backup_line(item: BackupItem, model: Option<&String>) -> BackupLine {
     match item {
         BackupItem::Control(control) => BackupLine::Control(control),
         BackupItem::Entry(entry) => {
@@ -147,6 +152,7 @@ fn to_backup_line(item: BackupItem) -> BackupLine {
 
             let mut entry = to_exported(*entry, |vector: Vector| Base64Vector { b64: vector.to_b64() });
             entry.created_at = None;
+            entry.vector_model = model.cloned();
             BackupLine::Entry { entry, written }
         }
     }
@@ -174,7 +180,7 @@ mod tests {
             expires_at: Some("2026-01-02T03:05:06Z".to_owned()),
             ttl_seconds: std::num::NonZeroU32::new(60),
         };
-        let json = serde_json::to_string(&to_backup_line(BackupItem::Entry(Box::new(entry)))).unwrap();
+        let json = serde_json::to_string(&to_backup_line(BackupItem::Entry(Box::new(entry)), None)).unwrap();
         let BackupEntry { entry, written } = serde_json::from_str(&json).unwrap();
         assert_eq!(entry.ttl_seconds.unwrap().get(), 60);
         assert_eq!(written.expires_at.as_deref(), Some("2026-01-02T03:05:06Z"));

@@ -310,9 +310,8 @@ pub(crate) struct ExportedEntry<V> {
     /// `None` in a backup, which has the time among the entry's system fields.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) created_at: Option<String>,
-    /// `None` in a backup, which has the model among the collection's settings.
     #[serde(skip_serializing_if = "Option::is_none")]
-    vector_model: Option<String>,
+    pub(super) vector_model: Option<String>,
 }
 
 pub(super) fn to_exported<V>(entry: Entry, encode_vector: impl Fn(Vector) -> V) -> ExportedEntry<V> {

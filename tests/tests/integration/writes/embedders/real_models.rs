@@ -48,7 +48,7 @@ async fn failures_costs_and_changes_of_a_model_are_contained() {
     let backup = cluster.scratch_dir().join("backup.gz");
     cli.run(&["backup", "--output", path_arg(&backup)]).await.expect(0);
     check_change_of_embedder(&client, &server).await;
-    check_restore_into_another_model(&cli, &backup).await;
+    check_restore_into_another_model(&client, &cli, &backup).await;
     check_restart_with_another_model(&mut cluster, &server).await;
 
     cluster.finish(&["failed to embed text"]).await;
@@ -206,14 +206,18 @@ async fn check_change_of_embedder(client: &TestClient, server: &EmbeddingServer)
     assert_eq!(server.take_inputs(), json!([["note 3"]]), "the old model's vector must not be reused");
 }
 
-async fn check_restore_into_another_model(cli: &CommandLine, backup: &Path) {
+async fn check_restore_into_another_model(client: &TestClient, cli: &CommandLine, backup: &Path) {
+    client.delete(&entry_path("other", "sync", "k4")).await.expect(200);
+
     let restore = cli.run(&["restore", path_arg(backup), "--collection", "other"]).await;
-    restore.expect(1).expect_stderr(&["the backup has vectors of another model"]);
+    restore.expect(0).expect_stderr(&["are embedded again"]);
+    assert_eq!(stored_vector(client, "other", "sync", "k4").await, vector_by("a-16", "note 4"));
 
     cli.run(&["restore", path_arg(backup), "--collection", "docs"]).await.expect(0);
 }
 
 async fn check_restart_with_another_model(cluster: &mut Cluster, server: &EmbeddingServer) {
+    server.take_calls();
     cluster.kill(cluster.layout().coordinators[0].pid).await;
     cluster.set_env("ATOLL__EMBEDDERS__A__MODEL", "c-16");
     cluster.start_member("coordinator-1");

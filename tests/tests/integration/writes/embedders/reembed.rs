@@ -4,7 +4,7 @@
 //! the entry were embedded by the same model.
 
 use super::{stored_vector, to_ndjson};
-use cluster_tests::api::command_line::CommandLine;
+use cluster_tests::api::command_line::{CommandLine, path_arg};
 use cluster_tests::api::entries::{entry_path, statuses};
 use cluster_tests::api::findings;
 use cluster_tests::cluster::moves;
@@ -16,6 +16,7 @@ use futures::future::{join, join_all};
 use http::Method;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -214,7 +215,11 @@ async fn interrupted_job_resumes_and_a_blocked_job_can_be_cancelled() {
     let mut fixture = Fixture::start(ClusterOptions::new("reembed_resume")).await;
     fixture.create_docs(&json!({"text_index": {}})).await;
 
+    let backup = fixture.cluster.scratch_dir().join("backup.gz");
+    fixture.cli.run(&["backup", "--output", path_arg(&backup)]).await.expect(0);
+
     check_interruption(&mut fixture).await;
+    check_restore_of_an_earlier_backup(&fixture, &backup).await;
     check_missing_vectors(&fixture).await;
     check_locked_old_table(&fixture).await;
 
@@ -268,6 +273,18 @@ async fn check_interruption(fixture: &mut Fixture) {
     client.put(&entry_path("docs", "n0", "meanwhile"), &json!({"value": "meanwhile"})).await.expect(200);
     assert!(fixture.other_server.take_calls().is_empty(), "neither a finished job nor its texts are repeated");
     moves::wait_for_cleanup(&fixture.cluster, client).await;
+}
+
+/// The backup has no model, and the collection now has one with other dimensions.
+async fn check_restore_of_an_earlier_backup(fixture: &Fixture, backup: &Path) {
+    let client = &fixture.client;
+    let before = fixture.stable_entries().await;
+    client.delete(&format!("{DOCS}/namespaces/n1")).await.expect(200);
+
+    fixture.cli.run(&["restore", path_arg(backup), "--collection", "docs"]).await.expect(0);
+
+    assert_eq!(fixture.stable_entries().await, before);
+    assert_eq!(read_all(client, "c-24").await.len(), STABLE_ENTRIES + 1);
 }
 
 async fn check_missing_vectors(Fixture { client, cli, server, .. }: &Fixture) {
