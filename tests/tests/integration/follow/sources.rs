@@ -188,6 +188,14 @@ async fn follower_does_not_write_its_vectors_after_reembedding(fixture: &Fixture
     let stored = client.export("notes", None).await;
     assert!(reembedded.iter().all(|entry| stored.contains(entry)), "{stored:?}");
 
+    for mode in [&[][..], &["--mirror"], &["--follow", "--restart"], &["--mirror", "--vector-model", "old"]] {
+        fixture.import("notes", mode, &BY_TENANT).await.expect(1).expect_stderr(&["--vector-model 'pet-model'"]);
+    }
+    assert_eq!(client.export("notes", None).await, stored);
+
+    fixture.import("notes", &["--mirror", "--vector-model", "pet-model"], &BY_TENANT).await.expect(0);
+    fixture.wait_until_equal("notes").await;
+
     let options = [&BY_TENANT[..], &["--exclude-columns", "embedding"]].concat();
     let follower = fixture.follow("notes", &[&options[..], &["--restart"]].concat());
     fixture.wait_for_slot("notes").await;

@@ -27,6 +27,10 @@ pub(super) async fn run(job: &Job<'_>) -> Result<(), FollowError> {
     let mut sweep = Sweep::for_known_rows();
     let bar = progress_bar(table.estimated_rows());
     while !pager.is_done {
+        if table.has_vectors() {
+            target.check_not_reembedded().await?;
+        }
+
         let mut rows = pager.next_rows(&connection, &table).await?;
         sweep.keep_distinct(&mut rows);
         progress.counts.copied += rows.len() as u64;

@@ -54,7 +54,7 @@ impl SourceRow {
         settings: &CollectionSettings,
     ) -> Self {
         let id = parse_id(&line);
-        let line = add_tag(&line, tag).unwrap_or(line);
+        let line = label(&line, tag, settings).unwrap_or(line);
 
         let validate = || check_import_line(settings, &line).err().map(|problem| format_rejection(&problem));
         let rejection = defect.or_else(validate);
@@ -122,8 +122,11 @@ pub(super) fn stored_id(entry: &Entry) -> Option<EntryId> {
     Some(EntryId { namespace: Namespace::parse(&entry.namespace).ok()?, key: EntryKey::parse(&entry.key).ok()? })
 }
 
+/// Adds the source's tag and the vector's model to a line. If the collection is re-embedded before the line
+/// arrives, the coordinator therefore discards the vector. The tag stands in for a model without a name.
+///
 /// Returns `None` if the line's tags are not a list of strings, which makes the line invalid.
-fn add_tag(line: &[u8], tag: &str) -> Option<Vec<u8>> {
+fn label(line: &[u8], tag: &str, settings: &CollectionSettings) -> Option<Vec<u8>> {
     let mut entry: BTreeMap<&str, &RawValue> = serde_json::from_slice(line).ok()?;
     let mut tags: Vec<String> = serde_json::from_str(entry.get("tags").map_or("[]", |tags| tags.get())).ok()?;
     tags.retain(|other| other != tag);
@@ -131,6 +134,12 @@ fn add_tag(line: &[u8], tag: &str) -> Option<Vec<u8>> {
 
     let tags = to_raw_value(&tags).ok()?;
     entry.insert("tags", &tags);
+
+    let model = to_raw_value(settings.model.as_deref().unwrap_or(tag)).ok()?;
+    if entry.contains_key("vector") {
+        entry.entry("vector_model").or_insert(&model);
+    }
+
     serde_json::to_vec(&entry).ok()
 }
 

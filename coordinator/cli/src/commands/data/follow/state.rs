@@ -23,8 +23,6 @@ pub(super) struct Setup {
     pub(super) source_name: String,
     /// The source of each field, such as ``key: column `id` ``.
     pub(super) fields: Vec<String>,
-    /// The name of the collection's SQL tables, which re-embedding changes. `None` without a vector column.
-    pub(super) vectors_written_to: Option<String>,
     /// A hash of the table's columns and partitions, and of the server's timeline.
     pub(super) schema_hash: String,
     /// A hash of the command's options.
@@ -103,14 +101,6 @@ pub(super) fn decide(saved: Option<&State>, slot: SlotHealth, setup: &Setup, res
         return Decision::Stop { message: explain_changed_fields(&saved.setup.fields, &setup.fields) };
     }
 
-    let sql_tables = saved.setup.vectors_written_to.as_ref().zip(setup.vectors_written_to.as_ref());
-    if sql_tables.is_some_and(|(before, now)| before != now) && !restart {
-        let message = "the collection was re-embedded, so the table's vectors may be from another model; to use the \
-            collection's embedder, pass --exclude-columns with the vector column, and --restart; --restart alone \
-            replaces all vectors with the table's";
-        return Decision::Stop { message: message.to_owned() };
-    }
-
     match slot {
         _ if !saved.has_slot => Decision::CreateSlot { reason: "the slot's creation was interrupted" },
         SlotHealth::Missing => Decision::CreateSlot { reason: "the slot was dropped, or lost in a failover" },
@@ -147,13 +137,7 @@ mod tests {
 
     fn setup() -> Setup {
         let fields = vec!["key: column `id`".to_owned(), "vector: column `embedding`".to_owned()];
-        Setup {
-            source_name: "docs".to_owned(),
-            fields,
-            vectors_written_to: Some("docs".to_owned()),
-            schema_hash: "1".to_owned(),
-            options_hash: "2".to_owned(),
-        }
+        Setup { source_name: "docs".to_owned(), fields, schema_hash: "1".to_owned(), options_hash: "2".to_owned() }
     }
 
     fn following() -> State {

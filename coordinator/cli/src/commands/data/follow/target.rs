@@ -7,10 +7,11 @@ use super::row::{Comparison, RowName, SourceRow, stored_id};
 use crate::commands::data::import::{ImportInputError, format_rejection, upload_to};
 use crate::output::error::CommandError;
 use atoll_client::{Client, Method, path};
+use atoll_proto::Namespace;
+use atoll_proto::api::collection::CollectionInfo;
 use atoll_proto::api::entry::{DeleteResponse, Entry, EntryId, EntryList, EntryPage, ImportProgress};
 use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::types::limits::{MAX_BATCH_ENTRIES, MAX_PAGE_ENTRIES};
-use atoll_proto::{CollectionName, CollectionSettings, Namespace};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -31,11 +32,8 @@ const SERVER_ID_DIGITS: usize = 12;
 /// A collection, and the rule for which of its entries belong to the source.
 pub(super) struct Target {
     client: Client,
-    /// The collection's own name, even if the command names an alias.
-    name: CollectionName,
-    pub(super) settings: CollectionSettings,
-    /// The name of the collection's SQL tables, which only re-embedding changes.
-    pub(super) sql_table: CollectionName,
+    /// The collection as it was opened. It has its own name, even if the command names an alias.
+    pub(super) collection: CollectionInfo,
     /// The tag of the source's entries.
     pub(super) tag: String,
     /// The only namespace of the source's entries, if it is fixed.
@@ -76,9 +74,7 @@ impl Target {
 
         Ok(Self {
             client: job.client.clone(),
-            sql_table: info.table.unwrap_or_else(|| info.name.clone()),
-            name: info.name,
-            settings: info.settings,
+            collection: info,
             tag: format!("source:{source_name}"),
             namespace: job.import.namespace.cloned(),
             is_exclusive: job.options.exclusive,
@@ -87,9 +83,9 @@ impl Target {
 
     /// Fails if the collection was re-embedded after [`Self::open`].
     pub(super) async fn check_not_reembedded(&self) -> Result<(), FollowError> {
-        let info = self.client.get_collection(&self.name).await?;
-        if info.table.unwrap_or(info.name) != self.sql_table {
-            return Err(FollowError::transient(format!("collection {} was re-embedded", self.name)));
+        let info = self.client.get_collection(&self.collection.name).await?;
+        if info.table != self.collection.table {
+            return Err(FollowError::transient(format!("collection {} was re-embedded", self.collection.name)));
         }
 
         Ok(())
@@ -128,7 +124,7 @@ impl Target {
 
         let compare = |row: &SourceRow| {
             let entry = row.valid_id().and_then(|id| stored.get(id));
-            row.compare(entry, &self.tag, self.settings.vector_type)
+            row.compare(entry, &self.tag, self.collection.settings.vector_type)
         };
         Ok(rows.iter().map(compare).collect())
     }
@@ -207,7 +203,7 @@ impl Target {
     /// Fails if a row would lose its entry because its vector has other dimensions. A column without
     /// declared dimensions allows that, and a change of the model must not empty the collection.
     async fn check_dimensions(&self, rows: &[SourceRow]) -> Result<(), FollowError> {
-        let expected = self.settings.dimensions.unwrap_or_default() as usize;
+        let expected = self.collection.settings.dimensions.unwrap_or_default() as usize;
         let find_mismatch = |row: &SourceRow| {
             let found = row.rejected_dimensions().filter(|found| *found != expected)?;
             Some((row.name.id.clone()?, found))
@@ -222,7 +218,7 @@ impl Target {
             "row {} has {found} dimensions, but collection {} expects {expected}; correct the row, or create another \
              collection for the new vectors",
             describe_id(id),
-            self.name
+            self.collection.name
         )))
     }
 
@@ -266,7 +262,7 @@ impl Target {
 
     /// Returns the final line of an import's response.
     async fn send_lines(&self, lines: Vec<u8>) -> Result<ImportProgress, FollowError> {
-        let request_path = path::collection(&self.name, "/import");
+        let request_path = path::collection(&self.collection.name, "/import");
         let body = Some(Bytes::from(lines));
         let take = |body: &mut Option<Bytes>| Ok::<_, ImportInputError>(body.take());
 
@@ -288,7 +284,7 @@ impl Target {
     }
 
     async fn post<T: DeserializeOwned>(&self, endpoint: &str, body: &Value) -> Result<T, FollowError> {
-        let request = self.client.request(Method::POST, &path::collection(&self.name, endpoint)).json(body);
+        let request = self.client.request(Method::POST, &path::collection(&self.collection.name, endpoint)).json(body);
         let response = request.timeout(self.client.timeout().unwrap_or(REQUEST_TIMEOUT)).send().await?;
         Ok(response.json()?)
     }

@@ -25,6 +25,7 @@ pub(crate) use files::vector_file::VectorReader;
 pub(crate) use postgres::{SelectedColumn, plan_table};
 pub(crate) use reader::{CHUNK_BYTES, ImportInputError, ImportReader, open_decompressed};
 pub(crate) use table_import::{TableImport, TableMapping};
+pub(crate) use target::check_vector_model;
 pub(crate) use upload::{upload, upload_to};
 
 use super::follow::FollowOptions;
@@ -108,6 +109,10 @@ pub(crate) struct ImportArgs {
     /// Read the vectors from this .npy, .fvecs or f16bin file, one row per entry.
     #[arg(long, value_name = "FILE")]
     vectors: Option<PathBuf>,
+    /// Confirm that the source's vectors are from this model. Required after the collection was
+    /// re-embedded.
+    #[arg(long, value_name = "MODEL")]
+    vector_model: Option<String>,
     /// Skip the first N entries and their vectors.
     #[arg(long, value_name = "N", default_value_t = 0)]
     skip: u64,
@@ -196,12 +201,12 @@ async fn prepare(
 ) -> Result<(ImportSource, CollectionSettings), CommandError> {
     let collection = &args.collection.collection;
     let existing = match client.get_collection(collection).await {
-        Ok(info) => Ok(info.settings),
+        Ok(info) => Ok(info),
         Err(error) if error.is(ProblemCode::CollectionNotFound) => Err(error),
         Err(error) => return Err(error.into()),
     };
 
-    let mut source = ImportSource::open(args, existing.as_ref().ok()).await?;
+    let mut source = ImportSource::open(args, existing.as_ref().ok().map(|info| &info.settings)).await?;
     check_rejects_path(args, &source.info)?;
     if !output.json && !args.dry_run {
         for line in &source.info.mapping {
@@ -216,7 +221,14 @@ async fn prepare(
     .await?;
 
     let not_found = match existing {
-        Ok(settings) => return target::check(args, &settings, &source.info, &sample).map(|()| (source, settings)),
+        Ok(info) => {
+            if sample.iter().any(|entry| matches!(entry.vector, Some(Some(_))) && entry.vector_model.is_none()) {
+                check_vector_model(&info, args.vector_model.as_deref())?;
+            }
+
+            target::check(args, &info.settings, &source.info, &sample)?;
+            return Ok((source, info.settings));
+        }
         Err(not_found) => not_found,
     };
 

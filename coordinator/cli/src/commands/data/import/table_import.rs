@@ -25,6 +25,8 @@ pub(crate) struct TableImport<'a> {
     pub(crate) collection: &'a CollectionName,
     /// The value of `--namespace`.
     pub(crate) namespace: Option<&'a Namespace>,
+    /// The value of `--vector-model`.
+    pub(crate) vector_model: Option<&'a str>,
     pub(crate) rejects: Option<&'a Path>,
     pub(crate) restart: bool,
     pub(crate) wait_for_index: bool,
@@ -61,6 +63,7 @@ pub(super) async fn run(mut args: ImportArgs, client: &Client, output: &CliOutpu
         table,
         collection,
         namespace: args.mapping.namespace.as_ref(),
+        vector_model: args.vector_model.as_deref(),
         rejects: args.rejects.as_deref(),
         restart: args.restart,
         wait_for_index: args.wait_for_index,
@@ -78,7 +81,7 @@ impl TableImport<'_> {
 
     /// Returns a text that differs whenever the mapping options differ.
     pub(crate) fn describe_options(&self) -> String {
-        format!("{:?}", self.options)
+        format!("{:?} {:?}", self.options, self.vector_model)
     }
 
     pub(crate) fn missing_table(&self) -> CommandError {

@@ -60,6 +60,22 @@ pub(super) fn check(
     )))
 }
 
+/// Fails if a source's vectors, which do not name their model, may be from another one than the
+/// collection's. `stated` is the value of `--vector-model`.
+pub(crate) fn check_vector_model(collection: &CollectionInfo, stated: Option<&str>) -> Result<(), CommandError> {
+    let Some(model) = collection.settings.model.as_deref() else { return Ok(()) };
+    let was_reembedded = collection.table.is_some();
+    if stated.map_or(!was_reembedded, |stated| stated == model) {
+        return Ok(());
+    }
+
+    Err(CommandError::Failed(format!(
+        "collection {} now has vectors of the model {model}, and the source's may be from another model; pass \
+         --exclude-columns with the vector column to embed the texts, or --vector-model '{model}' if it is the same",
+        collection.name
+    )))
+}
+
 fn check_dimensions(args: &ImportArgs, settings: &CollectionSettings, info: &SourceInfo) -> Result<(), CommandError> {
     let Some(found) = info.dimensions.filter(|found| Some(*found) != settings.dimensions) else {
         return Ok(());

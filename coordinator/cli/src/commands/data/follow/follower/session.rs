@@ -75,7 +75,7 @@ impl Session {
             slot.warn_about_unused_slots(&reader).await?;
         }
 
-        let state = State::new(describe_setup(job, &slot, &table, &target));
+        let state = State::new(describe_setup(job, &slot, &table));
         let now = Instant::now();
         let mut session = Self {
             decoder,
@@ -136,7 +136,7 @@ impl Session {
 
     /// Adapts the slot and the state to the table as it was last loaded.
     async fn reconcile(&mut self, follower: &mut Follower<'_>) -> Result<(), FollowError> {
-        let setup = describe_setup(follower.job, &self.slot, &self.table, &self.target);
+        let setup = describe_setup(follower.job, &self.slot, &self.table);
         let status = self.slot.status(&self.decoder).await?;
         let health = status.health(self.table.oid());
 
@@ -398,13 +398,12 @@ impl Session {
 }
 
 /// The URL is a part of the options, because another cluster may have a collection of the same name.
-fn describe_setup(job: &Job<'_>, slot: &Slot, table: &SourceTable, target: &Target) -> Setup {
+fn describe_setup(job: &Job<'_>, slot: &Slot, table: &SourceTable) -> Setup {
     let options = format!("{} {} {}", job.client.url(), job.options.exclusive, job.import.describe_options());
 
     Setup {
         source_name: slot.source_name.clone(),
         fields: table.describe_fields(),
-        vectors_written_to: table.has_vectors().then(|| target.sql_table.to_string()),
         schema_hash: table.schema_hash(),
         options_hash: format!("{:016x}", xxh3_64(options.as_bytes())),
     }

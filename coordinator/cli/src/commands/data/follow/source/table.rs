@@ -6,7 +6,7 @@ use crate::commands::data::follow::error::FollowError;
 use crate::commands::data::follow::layout::{Column, IdColumns, TableLayout};
 use crate::commands::data::follow::row::{RowKey, RowName, SourceRow, parse_id};
 use crate::commands::data::follow::target::Target;
-use crate::commands::data::import::{SelectedColumn, TableImport, TableMapping, plan_table};
+use crate::commands::data::import::{SelectedColumn, TableImport, TableMapping, check_vector_model, plan_table};
 use crate::output::{CliOutput, print_stderr, to_single_line};
 use atoll_proto::CollectionSettings;
 use postgres_protocol::escape::escape_identifier;
@@ -58,7 +58,18 @@ impl SourceTable {
         let id = find_id_columns(&mapping, &layout);
         let row_key = layout.find_row_key(&id).unwrap_or_default();
 
-        let table = Self { mapping, layout, id, row_key, settings: target.settings.clone(), tag: target.tag.clone() };
+        let table = Self {
+            mapping,
+            layout,
+            id,
+            row_key,
+            settings: target.collection.settings.clone(),
+            tag: target.tag.clone(),
+        };
+        if table.has_vectors() {
+            check_vector_model(&target.collection, import.vector_model)?;
+        }
+
         table.check_vectors(import)?;
         Ok(table)
     }
