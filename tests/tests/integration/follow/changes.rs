@@ -110,7 +110,7 @@ async fn slot_of_an_idle_table_advances(fixture: &Fixture) {
 
 async fn truncation_deletes_only_the_entries_of_the_source(fixture: &Fixture) {
     fixture.put("docs", "t1", "foreign-1").await;
-    let other_source = json!({"vector": [1, 2, 3], "tags": ["source:other"]});
+    let other_source = json!({"vector": [1, 2, 3], "tags": ["atoll-source:other"]});
     fixture
         .cluster
         .client()

@@ -3,6 +3,7 @@
 use super::fixture::{BY_TENANT, Fixture};
 use cluster_tests::fixtures::embedding_server::EmbeddingServer;
 use cluster_tests::{ClusterOptions, CommandLine};
+use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn collection_mirrors_every_kind_of_source() {
@@ -18,6 +19,7 @@ async fn collection_mirrors_every_kind_of_source() {
     partitions_are_followed(&fixture).await;
     namespace_may_be_a_member_and_the_key_several_columns(&fixture).await;
     langchain_table_is_followed(&fixture).await;
+    changes_spare_the_entries_of_another_source(&fixture).await;
     follower_does_not_write_its_vectors_after_reembedding(&fixture).await;
 
     fixture.finish(&[]).await;
@@ -171,6 +173,33 @@ async fn langchain_table_is_followed(fixture: &Fixture) {
         fixture.wait_for_entries(table, entries).await;
     }
     follower.stop().await;
+}
+
+async fn changes_spare_the_entries_of_another_source(fixture: &Fixture) {
+    let client = fixture.cluster.client();
+    fixture.create_followable_table("shared", 0).await;
+    let path = "/v1/collections/shared/namespaces/t1/entries/1";
+    let entry = json!({"value": "theirs", "vector": [1, 2, 3], "tags": ["atoll-source:billing"]});
+    client.put(path, &entry).await.expect(201);
+
+    let mut follower = fixture.follow("shared", &BY_TENANT);
+    follower.wait_for_log("following").await;
+    fixture.insert("shared", 1, 1).await;
+    assert_eq!(follower.wait_for_exit().await, Some(1));
+    assert!(follower.log().contains("would replace an entry of the source billing"), "{}", follower.log());
+
+    fixture.sql("delete from shared").await;
+    let mut follower = fixture.follow("shared", &BY_TENANT);
+    fixture.wait_for_slot("shared").await;
+    assert_eq!(client.get(path).await.expect(200).json()["value"], "theirs");
+
+    // The other source has found this key free just before.
+    let path = "/v1/collections/shared/namespaces/t2/entries/2";
+    fixture.insert("shared", 2, 2).await;
+    fixture.wait_for_slot("shared").await;
+    client.put(path, &entry).await.expect(200);
+    assert_eq!(follower.wait_for_exit().await, Some(1));
+    assert!(follower.log().contains("t2:2 would replace"), "{}", follower.log());
 }
 
 async fn follower_does_not_write_its_vectors_after_reembedding(fixture: &Fixture) {

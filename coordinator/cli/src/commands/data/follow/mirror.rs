@@ -36,6 +36,7 @@ pub(super) async fn run(job: &Job<'_>) -> Result<(), FollowError> {
         progress.counts.copied += rows.len() as u64;
 
         let applied = target.apply_differences(rows, &[]).await?;
+        target.check_claims().await?;
         bar.suspend(|| progress.record(&applied))?;
         bar.set_position(progress.counts.copied);
     }

@@ -54,7 +54,7 @@ pub(crate) struct FollowOptions {
     /// row are then deleted even if another import or client wrote them.
     #[arg(long, requires = "table_mode")]
     exclusive: bool,
-    /// Name of the source in its entries' tag `source:NAME` (default: derived from the server, the
+    /// Name of the source in its entries' tag `atoll-source:NAME` (default: derived from the server, the
     /// database and the table).
     #[arg(long, value_name = "NAME", requires = "table_mode", value_parser = parse_source_name)]
     source_name: Option<String>,

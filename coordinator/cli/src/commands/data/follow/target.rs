@@ -15,8 +15,9 @@ use atoll_proto::types::limits::{MAX_BATCH_ENTRIES, MAX_PAGE_ENTRIES};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 /// The deadline of a get, a list or a delete.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,8 +27,10 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(900);
 const GET_ENTRIES: usize = 500;
 /// The number of rejected lines that the response to an import lists.
 const LISTED_FAILURES: usize = 20;
-/// The length of the server's identifier in a default source name.
-const SERVER_ID_DIGITS: usize = 12;
+/// Exceeds the usual time from another follower's check of an entry to its write.
+const CLAIM_CHECK_DELAY: Duration = Duration::from_secs(10);
+/// Starts a source's tag. Applications have their own tags such as `source:web`.
+const TAG_PREFIX: &str = "atoll-source:";
 
 /// A collection, and the rule for which of its entries belong to the source.
 pub(super) struct Target {
@@ -40,6 +43,8 @@ pub(super) struct Target {
     namespace: Option<Namespace>,
     /// Whether entries without the tag belong to the source too.
     is_exclusive: bool,
+    /// The entries that had no source when they were written, with the time of that write, oldest first.
+    claims: Mutex<VecDeque<(Instant, Vec<EntryId>)>>,
 }
 
 /// The effect of [`Target::apply`].
@@ -75,9 +80,10 @@ impl Target {
         Ok(Self {
             client: job.client.clone(),
             collection: info,
-            tag: format!("source:{source_name}"),
+            tag: format!("{TAG_PREFIX}{source_name}"),
             namespace: job.import.namespace.cloned(),
             is_exclusive: job.options.exclusive,
+            claims: Mutex::default(),
         })
     }
 
@@ -91,11 +97,26 @@ impl Target {
         Ok(())
     }
 
+    /// Fails if another source has replaced a new entry. Two sources that create an entry at the same time
+    /// both find it free, so the one that wrote first can only notice the conflict afterwards.
+    pub(super) async fn check_claims(&self) -> Result<(), FollowError> {
+        loop {
+            let due = {
+                let mut claims = self.claims();
+                let is_due = claims.front().is_some_and(|(written_at, _)| written_at.elapsed() >= CLAIM_CHECK_DELAY);
+                if is_due { claims.pop_front() } else { None }
+            };
+            let Some((_, ids)) = due else { return Ok(()) };
+
+            self.protect_other_sources(&mut Vec::new(), &ids).await?;
+        }
+    }
+
     /// Writes the valid `rows`, and deletes the entries of rejected rows and those of the `changed`
     /// names that no longer have a row. `rows` must include every existing row of `changed`.
     pub(super) async fn apply(&self, rows: Vec<SourceRow>, changed: &[RowName]) -> Result<Applied, FollowError> {
         let obsolete = find_obsolete(&rows, changed);
-        self.delete_and_write(&obsolete, rows).await
+        self.delete_and_write(obsolete, rows).await
     }
 
     /// Like [`Self::apply`], but skips the rows whose entries are equal.
@@ -108,13 +129,7 @@ impl Target {
         let comparisons = self.compare(&rows).await?;
 
         let differing = rows.into_iter().zip(comparisons).filter(|(_, comparison)| *comparison != Comparison::Equal);
-        let (rows, comparisons): (Vec<SourceRow>, Vec<Comparison>) = differing.unzip();
-
-        let replacing = rows.iter().zip(comparisons).filter(|(_, comparison)| *comparison != Comparison::Missing);
-        let replaced: Vec<EntryId> = replacing.filter_map(|(row, _)| row.valid_id().cloned()).collect();
-        self.check_other_sources(&replaced).await?;
-
-        self.delete_and_write(&obsolete, rows).await
+        self.delete_and_write(obsolete, differing.map(|(row, _)| row).collect()).await
     }
 
     /// Returns one result per row. A rejected row counts as missing.
@@ -165,9 +180,15 @@ impl Target {
     }
 
     /// Deletes first, so that a moved row is never visible in both namespaces.
-    async fn delete_and_write(&self, obsolete: &[EntryId], mut rows: Vec<SourceRow>) -> Result<Applied, FollowError> {
+    async fn delete_and_write(
+        &self,
+        mut obsolete: Vec<EntryId>,
+        mut rows: Vec<SourceRow>,
+    ) -> Result<Applied, FollowError> {
+        let written: Vec<EntryId> = rows.iter().filter_map(SourceRow::valid_id).cloned().collect();
+        let claimed = self.protect_other_sources(&mut obsolete, &written).await?;
         self.check_dimensions(&rows).await?;
-        let mut deleted = self.delete(obsolete).await?;
+        let mut deleted = self.delete(&obsolete).await?;
 
         let mut rejected: Vec<SourceRow> = rows.extract_if(.., |row| row.rejection.is_some()).collect();
         if !self.import(&mut rows).await? {
@@ -180,24 +201,45 @@ impl Target {
         deleted += self.delete(&find_obsolete(&rejected_late, &[])).await?;
         rejected.extend(rejected_late);
 
+        if !claimed.is_empty() {
+            self.claims().push_back((Instant::now(), claimed));
+        }
+
         Ok(Applied { written: rows.len() as u64, deleted, rejected })
     }
 
-    /// Fails if one of the entries mirrors another table. Tables often have the same serial keys.
-    async fn check_other_sources(&self, ids: &[EntryId]) -> Result<(), FollowError> {
-        let stored = self.get(ids, &["tags"]).await?;
+    fn claims(&self) -> MutexGuard<'_, VecDeque<(Instant, Vec<EntryId>)>> {
+        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 
-        for (id, entry) in stored.iter().filter(|(_, entry)| !self.owns(entry)) {
-            if let Some(source) = entry.tags.iter().flatten().find_map(|tag| parse_default_source_name(tag)) {
-                return Err(FollowError::fatal(format!(
-                    "row {} would replace an entry of the source {source}; choose another collection or --namespace, \
-                     or pass --source-name '{source}' if that is this table's former name",
-                    describe_id(id)
-                )));
-            }
+    /// Removes the entries that mirror another table from `obsolete`, and fails if one of `written` does.
+    /// Tables often have the same serial keys. Returns those of `written` that have no source yet.
+    async fn protect_other_sources(
+        &self,
+        obsolete: &mut Vec<EntryId>,
+        written: &[EntryId],
+    ) -> Result<Vec<EntryId>, FollowError> {
+        if self.is_exclusive {
+            return Ok(Vec::new());
         }
 
-        Ok(())
+        let stored = self.get(&[written, obsolete].concat(), &["tags"]).await?;
+        let is_owned = |id: &EntryId| stored.get(id).is_some_and(|entry| self.owns(entry));
+        let other_source = |id: &EntryId| {
+            let entry = stored.get(id).filter(|entry| !self.owns(entry))?;
+            entry.tags.iter().flatten().find_map(|tag| tag.strip_prefix(TAG_PREFIX))
+        };
+
+        obsolete.retain(|id| other_source(id).is_none());
+        let Some((id, source)) = written.iter().find_map(|id| Some((id, other_source(id)?))) else {
+            return Ok(written.iter().filter(|id| !is_owned(id)).cloned().collect());
+        };
+
+        Err(FollowError::fatal(format!(
+            "row {} would replace an entry of the source {source}; choose another collection or --namespace, or \
+             pass --source-name '{source}' if that is this table's former name",
+            describe_id(id)
+        )))
     }
 
     /// Fails if a row would lose its entry because its vector has other dimensions. A column without
@@ -288,14 +330,6 @@ impl Target {
         let response = request.timeout(self.client.timeout().unwrap_or(REQUEST_TIMEOUT)).send().await?;
         Ok(response.json()?)
     }
-}
-
-/// Returns the name in a tag such as `source:app.public.docs@1a2b3c4d5e6f`. A name from `--source-name`
-/// cannot be distinguished from an application's own tag, such as `source:web`.
-fn parse_default_source_name(tag: &str) -> Option<&str> {
-    let name = tag.strip_prefix("source:")?;
-    let (_, server) = name.rsplit_once('@')?;
-    (server.len() == SERVER_ID_DIGITS && server.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(name)
 }
 
 /// Returns the IDs that `rows` and `changed` name, but that no valid row has.

@@ -123,6 +123,7 @@ impl Session {
                 has_more_work = self.step_background(follower).await?;
             }
 
+            self.target.check_claims().await?;
             self.save_unchecked_writes(follower).await?;
             follower.backoff.reset();
             self.report(follower).await?;
