@@ -27,9 +27,6 @@ use crate::output::error::CommandError;
 use atoll_client::Client;
 use clap::ArgGroup;
 
-/// Leaves room for the prefix of the source's tag.
-const MAX_SOURCE_NAME_BYTES: usize = 200;
-
 /// The options of `atoll import` that keep a collection equal to a table.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -54,10 +51,6 @@ pub(crate) struct FollowOptions {
     /// row are then deleted even if another import or client wrote them.
     #[arg(long, requires = "table_mode")]
     exclusive: bool,
-    /// Name of the source in its entries' tag `atoll-source:NAME` (default: derived from the server, the
-    /// database and the table).
-    #[arg(long, value_name = "NAME", requires = "table_mode", value_parser = parse_source_name)]
-    source_name: Option<String>,
 }
 
 impl FollowOptions {
@@ -65,14 +58,6 @@ impl FollowOptions {
     pub(crate) fn is_set(&self) -> bool {
         self.mirror || self.follow || self.verify || self.unfollow
     }
-}
-
-fn parse_source_name(name: &str) -> Result<String, String> {
-    if name.is_empty() || name.len() > MAX_SOURCE_NAME_BYTES || name.contains(char::is_control) {
-        return Err(format!("a source name has 1 to {MAX_SOURCE_NAME_BYTES} bytes, and no control characters"));
-    }
-
-    Ok(name.to_owned())
 }
 
 /// The inputs of one command.

@@ -53,7 +53,8 @@ impl CheckpointFile {
         }
 
         let ImportArgs { collection, source, format, skip, limit, rejects, mapping, .. } = args;
-        let options = (format, skip, limit, rejects, mapping, args.passage_chars, args.allow_duplicates);
+        let options =
+            (format, skip, limit, rejects, mapping, args.passage_chars, args.allow_duplicates, &args.source_name);
         let mut fingerprint = format!("{options:?}{files:?}");
         for file in files {
             let metadata = fs::metadata(file).ok().filter(|_| is_regular_file(file))?;

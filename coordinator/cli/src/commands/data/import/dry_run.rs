@@ -2,10 +2,12 @@
 
 use super::report::{RejectsFile, Totals, find_problem};
 use super::source::{ImportSource, SourceInfo};
-use super::{ImportArgs, progress_bar, run_blocking};
+use super::{ImportArgs, progress_bar, run_blocking, stale_passages};
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, pluralize, to_single_line};
+use atoll_client::Client;
 use atoll_proto::api::entry::NewEntry;
+use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::{CollectionSettings, Vector};
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -16,6 +18,7 @@ const SAMPLE_WIDTH_CHARS: usize = 300;
 /// Prints the mapping, the first entries and the counts. Fails if any row would be rejected.
 pub(super) async fn run(
     args: &ImportArgs,
+    client: &Client,
     settings: CollectionSettings,
     source: ImportSource,
     output: &CliOutput,
@@ -27,7 +30,14 @@ pub(super) async fn run(
     let progress = bar.clone();
     let result = run_blocking(move || validate_rows(source, &settings, rejects, &progress)).await;
     bar.finish_and_clear();
-    let (totals, samples) = result?;
+    let (mut totals, samples) = result?;
+
+    if let Some(documents) = info.documents.as_ref().filter(|_| args.reads_all_rows()) {
+        totals.deleted = match stale_passages::find(args, client, documents).await {
+            Err(CommandError::Request(error)) if error.is(ProblemCode::CollectionNotFound) => 0,
+            keys => keys?.len() as u64,
+        };
+    }
 
     print_report(&info, &totals, &samples, output)?;
     totals.print_failures(info.unit);
@@ -83,12 +93,17 @@ fn print_report(
             "valid": valid,
             "without_vector": totals.without_vector,
             "failed": failed,
+            "deleted": totals.deleted,
             "first_failures": totals.first_failures,
         }));
     }
 
     for line in info.mapping.iter().cloned().chain(samples.iter().map(describe_entry)) {
         output.print_line(to_single_line(&line, Some(SAMPLE_WIDTH_CHARS)))?;
+    }
+
+    if totals.deleted > 0 {
+        output.print_line(format!("would delete {}", pluralize(totals.deleted, "outdated passage")))?;
     }
 
     let rows = pluralize(source_rows, "row");

@@ -47,6 +47,8 @@ use transfer::Outcome;
 
 /// A longer line of the printed mapping is abbreviated.
 const MAPPING_WIDTH_CHARS: usize = 300;
+/// Leaves room for the prefix of the source's tag.
+const MAX_SOURCE_NAME_BYTES: usize = 200;
 
 const AFTER_HELP: &str = "\
 Tables: the columns of Parquet, CSV, TSV, JSON, JSON Lines and PostgreSQL are mapped to an entry's
@@ -56,8 +58,8 @@ An option may name a member of a JSON column, such as payload.user_id. An empty 
 a field's detection. The tables of LangChain and LlamaIndex need no options. An entry may state
 `created_at` and `ttl_seconds`. To preserve versions and expiry times, use `atoll backup` instead.
 
-Documents: text and Markdown files are split into passages, whose metadata has the file's path as
-`source`. Importing a document again replaces all its passages.
+Documents: text and Markdown files are split into passages, whose metadata has the file's absolute
+path as `source`. Importing a document again replaces all its passages.
 
 Vector files (.npy, .fvecs or f16bin) are imported with row numbers as keys, or are paired with the
 source's rows by --vectors. An f16bin file holds the row count n and the dimension count d as
@@ -123,6 +125,11 @@ pub(crate) struct ImportArgs {
     /// are rejected.
     #[arg(long)]
     allow_duplicates: bool,
+    /// Name that identifies the source in later imports. For documents, it replaces the source's
+    /// absolute path in the keys. For a mirrored table, it is in the tag `atoll-source:NAME` (default:
+    /// derived from the server, the database and the table).
+    #[arg(long, value_name = "NAME", conflicts_with = "more_sources", value_parser = parse_source_name)]
+    source_name: Option<String>,
     /// Split documents into passages of at most N characters.
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(20..=100_000))]
     passage_chars: u32,
@@ -150,6 +157,11 @@ pub(crate) struct ImportArgs {
 }
 
 impl ImportArgs {
+    /// An import of only some passages does not show which others are stale.
+    fn reads_all_rows(&self) -> bool {
+        self.skip == 0 && self.limit.is_none()
+    }
+
     /// Names the input that holds the vectors. A URL is never named, because it may hold a password.
     fn vector_origin(&self) -> String {
         match (&self.table, &self.vectors) {
@@ -157,6 +169,14 @@ impl ImportArgs {
             (None, vectors) => vectors.as_ref().unwrap_or(&self.source).display().to_string(),
         }
     }
+}
+
+fn parse_source_name(name: &str) -> Result<String, String> {
+    if name.is_empty() || name.len() > MAX_SOURCE_NAME_BYTES || name.contains(char::is_control) {
+        return Err(format!("a source name has 1 to {MAX_SOURCE_NAME_BYTES} bytes, and no control characters"));
+    }
+
+    Ok(name.to_owned())
 }
 
 /// Imports the source and reports the result. Fails if any entry is rejected.
@@ -170,7 +190,7 @@ pub(crate) async fn run(args: ImportArgs, client: &Client, output: &CliOutput) -
 
     let info = source.info.clone();
     if args.dry_run {
-        return dry_run::run(&args, settings, source, output).await;
+        return dry_run::run(&args, client, settings, source, output).await;
     }
 
     let started = Instant::now();

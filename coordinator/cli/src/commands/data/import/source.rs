@@ -98,8 +98,8 @@ impl ImportSource {
         let mapping = Mapping::resolve(&options, &schema).map_err(CommandError::Usage)?;
         let documents = files.and_then(|files| files.documents.clone());
         let vector_file = args.vectors.as_ref().map(|path| path.display().to_string());
-        let description = match documents {
-            Some(_) => describe_passages(args),
+        let description = match &documents {
+            Some(log) => describe_passages(args, log),
             None => mapping.describe(&schema, vector_file.as_deref()),
         };
 
@@ -294,6 +294,9 @@ fn choose_options(
     if args.prune && !has_documents {
         return Err(CommandError::Usage("--prune applies only to text and Markdown files".to_owned()));
     }
+    if args.source_name.is_some() && !has_documents && !args.follow.is_set() {
+        return Err(CommandError::Usage("--source-name applies only to documents and mirrored tables".to_owned()));
+    }
 
     let is_empty = table.rows == Some(0) && table.schema.columns.is_empty();
     let mut options = if is_empty { args.mapping.without_columns() } else { args.mapping.clone() };
@@ -301,10 +304,11 @@ fn choose_options(
     Ok(options)
 }
 
-fn describe_passages(args: &ImportArgs) -> Vec<String> {
+fn describe_passages(args: &ImportArgs, log: &DocumentLog) -> Vec<String> {
+    let prefixes = log.key_prefixes().join("…, ");
     vec![
         format!("namespace: \"{}\"", args.mapping.fixed_namespace()),
-        "key: the document's path, # and the passage's number".to_owned(),
+        format!("key: the document's path, # and the passage's number ({prefixes}…)"),
         format!("value: a passage of up to {} characters", args.passage_chars),
         "metadata: source, passage, line, heading".to_owned(),
     ]

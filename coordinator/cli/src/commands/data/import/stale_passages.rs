@@ -16,12 +16,27 @@ use std::collections::BTreeSet;
 /// Deletes the passages beyond each document's end, and with `--prune` those of removed documents.
 /// Returns their number. `log` must cover all documents.
 pub(super) async fn delete(args: &ImportArgs, client: &Client, log: &DocumentLog) -> Result<u64, CommandError> {
+    let delete_path = path::collection(&args.collection.collection, "/entries/delete");
+    let namespace = args.mapping.fixed_namespace();
+
+    let mut deleted = 0;
+    for keys in find(args, client, log).await?.chunks(MAX_BATCH_ENTRIES) {
+        let ids: Vec<Value> = keys.iter().map(|key| json!({"namespace": namespace, "key": key})).collect();
+        let response = client.post(&delete_path, &json!({ "ids": ids })).await?;
+        deleted += response.json::<DeleteResponse>()?.deleted;
+    }
+
+    Ok(deleted)
+}
+
+/// Returns the keys that [`delete`] would delete, and reports the removed documents that it would keep.
+pub(super) async fn find(args: &ImportArgs, client: &Client, log: &DocumentLog) -> Result<Vec<String>, CommandError> {
     let collection = &args.collection.collection;
     let namespace = args.mapping.fixed_namespace();
 
     let mut stale_keys = Vec::new();
     let mut removed_documents = BTreeSet::new();
-    for prefix in &log.key_prefixes {
+    for prefix in log.key_prefixes() {
         let filter = json!({"must": [{"field": "key", "prefix": prefix}]});
         let mut request =
             json!({"namespace": namespace, "filter": filter, "include": ["metadata"], "limit": MAX_PAGE_ENTRIES});
@@ -52,13 +67,6 @@ pub(super) async fn delete(args: &ImportArgs, client: &Client, log: &DocumentLog
     stale_keys.sort_unstable();
     stale_keys.dedup();
 
-    let mut deleted = 0;
-    for keys in stale_keys.chunks(MAX_BATCH_ENTRIES) {
-        let ids: Vec<Value> = keys.iter().map(|key| json!({"namespace": namespace, "key": key})).collect();
-        let response = client.post(&path::collection(collection, "/entries/delete"), &json!({ "ids": ids })).await?;
-        deleted += response.json::<DeleteResponse>()?.deleted;
-    }
-
     if let Some(example) = removed_documents.first() {
         let documents = pluralize(removed_documents.len() as u64, "removed document");
         print_stderr(format_args!(
@@ -66,7 +74,7 @@ pub(super) async fn delete(args: &ImportArgs, client: &Client, log: &DocumentLog
         ));
     }
 
-    Ok(deleted)
+    Ok(stale_keys)
 }
 
 /// Returns `None` for an entry that is not a passage, although its key has a passage's prefix.

@@ -25,6 +25,8 @@ pub(crate) struct TableImport<'a> {
     pub(crate) collection: &'a CollectionName,
     /// The value of `--namespace`.
     pub(crate) namespace: Option<&'a Namespace>,
+    /// The value of `--source-name`.
+    pub(crate) source_name: Option<&'a str>,
     /// The value of `--vector-model`.
     pub(crate) vector_model: Option<&'a str>,
     pub(crate) rejects: Option<&'a Path>,
@@ -63,6 +65,7 @@ pub(super) async fn run(mut args: ImportArgs, client: &Client, output: &CliOutpu
         table,
         collection,
         namespace: args.mapping.namespace.as_ref(),
+        source_name: args.source_name.as_deref(),
         vector_model: args.vector_model.as_deref(),
         rejects: args.rejects.as_deref(),
         restart: args.restart,

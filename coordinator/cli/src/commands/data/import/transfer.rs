@@ -105,8 +105,7 @@ pub(super) async fn run(
     result?;
 
     if outcome.problem.is_none() {
-        // An import of only some passages does not show which others are stale.
-        if let Some(documents) = documents.filter(|_| args.skip == 0 && args.limit.is_none()) {
+        if let Some(documents) = documents.filter(|_| args.reads_all_rows()) {
             outcome.totals.deleted = stale_passages::delete(args, client, &documents).await?;
         }
 

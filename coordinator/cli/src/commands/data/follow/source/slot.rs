@@ -76,8 +76,8 @@ impl Slot {
         let collection = job.import.collection;
         let sibling_pattern = format!("^atoll_{collection}_[0-9a-f]{{8}}$");
 
-        let source_name = match &job.options.source_name {
-            Some(name) => Some(name.clone()),
+        let source_name = match job.import.source_name {
+            Some(name) => Some(name.to_owned()),
             None => client.query_opt(DEFAULT_SOURCE_NAME, &[&job.import.table]).await?.map(|row| row.get(0)),
         };
         let Some(source_name) = source_name else {

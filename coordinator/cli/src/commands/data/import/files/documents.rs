@@ -41,8 +41,6 @@ impl PassageMetadata {
 /// The documents that an import has read so far. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct DocumentLog {
-    /// The prefixes that the keys of the import's passages have.
-    pub(crate) key_prefixes: Vec<String>,
     arguments: Vec<SourceFile>,
     outcomes: Arc<Mutex<BTreeMap<Arc<str>, DocumentOutcome>>>,
 }
@@ -54,8 +52,15 @@ pub(crate) enum DocumentOutcome {
 }
 
 impl DocumentLog {
-    pub(super) fn new(key_prefixes: Vec<String>, arguments: Vec<SourceFile>) -> Self {
-        Self { key_prefixes, arguments, outcomes: Arc::default() }
+    pub(super) fn new(arguments: Vec<SourceFile>) -> Self {
+        Self { arguments, outcomes: Arc::default() }
+    }
+
+    /// Returns the prefixes that the keys of the import's passages have.
+    pub(crate) fn key_prefixes(&self) -> Vec<String> {
+        let prefix =
+            |argument: &SourceFile| format!("{}{}", argument.name, if argument.path.is_dir() { '/' } else { '#' });
+        self.arguments.iter().map(prefix).collect()
     }
 
     /// Returns whether the file of `source` is known to be gone. An import skips some files that
@@ -225,7 +230,7 @@ mod tests {
         std::fs::write(directory.path().join(".hidden.md"), "a").unwrap();
 
         let argument = SourceFile { path: directory.path().join("."), name: "docs".into(), format: None };
-        let log = DocumentLog::new(Vec::new(), vec![argument]);
+        let log = DocumentLog::new(vec![argument]);
         assert!(!log.is_removed("docs/.hidden.md"));
         assert!(log.is_removed("docs/gone.md"));
     }

@@ -18,8 +18,6 @@ pub(super) struct Listing {
     pub(super) files: Vec<SourceFile>,
     /// The files and directories that the command names.
     pub(super) arguments: Vec<SourceFile>,
-    /// For each argument, the prefix that the keys of its passages have.
-    pub(super) key_prefixes: Vec<String>,
     /// The number of files in the directories that have another format.
     pub(super) skipped_files: u64,
 }
@@ -27,25 +25,34 @@ pub(super) struct Listing {
 #[derive(Clone)]
 pub(super) struct SourceFile {
     pub(super) path: PathBuf,
-    /// The path as messages and passages state it.
+    /// The path as messages state it. For a document, this is also its passages' `source`.
     pub(super) name: Arc<str>,
     /// `None` for a pipe whose format is not stated, because a pipe can be read only once.
     pub(super) format: Option<Format>,
 }
 
+/// The options of an import that affect its listing.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ListOptions<'a> {
+    pub(super) format: Option<Format>,
+    /// Replaces the only argument's path in the names of documents.
+    pub(super) source_name: Option<&'a str>,
+    /// Whether a directory may have lost its last document.
+    pub(super) allows_no_documents: bool,
+}
+
 /// Lists the files in the arguments' order, each only once. Fails if their formats differ.
-pub(super) fn list(arguments: &[&Path], stated: Option<Format>) -> Result<Listing, CommandError> {
+pub(super) fn list(arguments: &[&Path], options: ListOptions<'_>) -> Result<Listing, CommandError> {
+    let stated = options.format;
     let mut listing = Listing::default();
     for &path in arguments {
         let name = display_name(path).map_err(read_error(path))?;
         listing.arguments.push(SourceFile { path: path.to_owned(), name: name.as_str().into(), format: stated });
 
         if path != Path::new("-") && path.is_dir() {
-            listing.add_directory(path, &name, stated)?;
-            listing.key_prefixes.push(format!("{name}/"));
+            listing.add_directory(path, &name, options)?;
         } else if is_regular_file(path) {
             listing.add_file(path, &name, stated)?;
-            listing.key_prefixes.push(format!("{name}#"));
         } else if arguments.len() == 1 && stated != Some(Format::Text) {
             listing.files.push(SourceFile { path: path.to_owned(), name: name.into(), format: stated });
         } else {
@@ -53,6 +60,10 @@ pub(super) fn list(arguments: &[&Path], stated: Option<Format>) -> Result<Listin
             let missing = path.metadata().err().filter(|_| path != Path::new("-"));
             return Err(read_error(path)(missing.unwrap_or_else(|| io::Error::other(reason))));
         }
+    }
+
+    if listing.has_documents() {
+        listing.name_documents(options.source_name)?;
     }
 
     let mut names = BTreeSet::new();
@@ -68,6 +79,31 @@ pub(super) fn list(arguments: &[&Path], stated: Option<Format>) -> Result<Listin
 }
 
 impl Listing {
+    pub(super) fn has_documents(&self) -> bool {
+        self.files.iter().all(|file| file.format == Some(Format::Text))
+    }
+
+    /// Names each document by its absolute path, which no other file has, and which does not depend on the
+    /// working directory or on the argument's spelling.
+    fn name_documents(&mut self, source_name: Option<&str>) -> Result<(), CommandError> {
+        for argument in &mut self.arguments {
+            let absolute = resolve_directories(&argument.path).map_err(read_error(&argument.path))?;
+            argument.name = source_name.unwrap_or(&absolute.to_string_lossy()).trim_end_matches('/').into();
+        }
+
+        for file in &mut self.files {
+            let rename = |argument: &SourceFile| {
+                let relative = file.path.strip_prefix(&argument.path).ok()?;
+                let is_below = relative.components().all(|component| matches!(component, Component::Normal(_)));
+                let separator = if relative.as_os_str().is_empty() { "" } else { "/" };
+                is_below.then(|| format!("{}{separator}{}", argument.name, relative.display()))
+            };
+            file.name = self.arguments.iter().find_map(rename).expect("every file is from an argument").into();
+        }
+
+        Ok(())
+    }
+
     fn add_file(&mut self, path: &Path, name: &str, stated: Option<Format>) -> Result<(), CommandError> {
         let detect = || detect_format(path, &mut open_input(path)?);
         let format = stated.map_or_else(detect, Ok).map_err(read_error(path))?;
@@ -77,7 +113,8 @@ impl Listing {
     }
 
     /// Adds the files of the stated format, or else of the most common one.
-    fn add_directory(&mut self, directory: &Path, name: &str, stated: Option<Format>) -> Result<(), CommandError> {
+    fn add_directory(&mut self, directory: &Path, name: &str, options: ListOptions<'_>) -> Result<(), CommandError> {
+        let stated = options.format;
         if directory.join("_delta_log").is_dir() {
             let reason = "a Delta Lake table also has files with deleted rows; write its current rows to Parquet";
             return Err(read_error(directory)(io::Error::other(reason)));
@@ -94,11 +131,12 @@ impl Listing {
         // A data set often comes with a README.
         let weight = |paths: &[&Path]| paths.iter().filter(|path| !is_readme(path)).count();
         let most_common = by_format.iter().rev().max_by_key(|(_, paths)| weight(paths)).map(|(format, _)| *format);
-        let Some(selected) = stated.map_or(most_common, |format| Some(format.family())) else {
-            return Err(no_files(directory));
-        };
+        let selected = stated.map(Format::family).or(most_common).unwrap_or(Format::Text);
 
-        let paths = by_format.remove(&selected).ok_or_else(|| no_files(directory))?;
+        let paths = by_format.remove(&selected).unwrap_or_default();
+        if paths.is_empty() && !(options.allows_no_documents && selected == Format::Text) {
+            return Err(no_files(directory));
+        }
         self.skipped_files += (found.len() - paths.len()) as u64;
 
         // A document that is not text is rejected later, and does not stop the import.
@@ -165,7 +203,7 @@ fn pad_numbers(name: &str) -> Vec<u8> {
 }
 
 /// Returns the path as it was typed, without `./` and a trailing slash. The current directory gets
-/// its own name, so that the passages of different directories cannot replace each other.
+/// its own name.
 fn display_name(path: &Path) -> io::Result<String> {
     let normalized: PathBuf = path.components().filter(|component| *component != Component::CurDir).collect();
     if !normalized.as_os_str().is_empty() {
@@ -173,6 +211,15 @@ fn display_name(path: &Path) -> io::Result<String> {
     }
 
     Ok(path.canonicalize()?.file_name().unwrap_or_default().to_string_lossy().into_owned())
+}
+
+/// Returns the canonical path, except that a link to a file keeps its name, as it does within a directory.
+fn resolve_directories(path: &Path) -> io::Result<PathBuf> {
+    let absolute = std::path::absolute(path)?;
+    match (absolute.parent(), absolute.file_name()) {
+        (Some(directory), Some(name)) if !path.is_dir() => Ok(directory.canonicalize()?.join(name)),
+        _ => absolute.canonicalize(),
+    }
 }
 
 fn no_files(directory: &Path) -> CommandError {
@@ -201,7 +248,7 @@ mod tests {
             fs::write(path, "a").unwrap();
         }
 
-        let files = list(&[directory.path()], stated).unwrap().files;
+        let files = list(&[directory.path()], ListOptions { format: stated, ..ListOptions::default() }).unwrap().files;
         files.iter().map(|file| file.path.strip_prefix(&directory).unwrap().display().to_string()).collect()
     }
 

@@ -22,7 +22,7 @@ use crate::output::{pluralize, print_stderr};
 use documents::DocumentLog;
 use format::Format;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use listing::SourceFile;
+use listing::{ListOptions, SourceFile};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use vector_file::VectorReader;
 
-/// The files of one import, which all have the same kind of format. There is at least one.
+/// The files of one import, which all have the same kind of format. Only documents may be none.
 pub(super) struct FileSet {
     files: Vec<SourceFile>,
     /// Present if the files are documents.
@@ -43,7 +43,9 @@ impl FileSet {
     /// Finds the files, and verifies the checksums of the compressed ones.
     pub(super) fn find(args: &ImportArgs) -> Result<Self, CommandError> {
         let arguments: Vec<&Path> = iter::once(&args.source).chain(&args.more_sources).map(PathBuf::as_path).collect();
-        let listing = listing::list(&arguments, args.format)?;
+        let source_name = args.source_name.as_deref();
+        let options = ListOptions { format: args.format, source_name, allows_no_documents: args.prune };
+        let listing = listing::list(&arguments, options)?;
         if listing.skipped_files > 0 {
             print_stderr(format_args!(
                 "reading {}, and skipping {} of other formats; --format selects the format",
@@ -54,8 +56,7 @@ impl FileSet {
 
         verify_checksums(&listing.files)?;
 
-        let has_documents = listing.files.iter().any(|file| file.format == Some(Format::Text));
-        let documents = has_documents.then(|| DocumentLog::new(listing.key_prefixes, listing.arguments));
+        let documents = listing.has_documents().then(|| DocumentLog::new(listing.arguments));
         Ok(Self { files: listing.files, documents, passage_chars: args.passage_chars as usize })
     }
 
@@ -65,7 +66,7 @@ impl FileSet {
 
     /// Returns whether the files have vectors and no other columns.
     pub(super) fn has_only_vectors(&self) -> bool {
-        self.files.iter().all(|file| file.format.is_some_and(Format::is_vector_file))
+        self.documents.is_none() && self.files.iter().all(|file| file.format.is_some_and(Format::is_vector_file))
     }
 
     /// Returns the rows of all files in order. Fails if their columns differ.
