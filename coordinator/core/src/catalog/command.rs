@@ -92,6 +92,8 @@ pub enum CatalogCommand {
     RegisterWorker(WorkerRegistration),
     /// Creates a collection or updates its mutable settings.
     PutCollection { name: CollectionName, settings: CollectionSettings },
+    /// Like `PutCollection`, but rejected if the collection exists with other settings.
+    CreateCollection { name: CollectionName, settings: CollectionSettings },
     /// Replaces a collection's settings if they are still `expected`, so that a concurrent change is
     /// not lost. No-op if they differ, or if the collection does not exist.
     UpdateCollection { id: CollectionId, expected: Box<CollectionSettings>, settings: CollectionSettings },

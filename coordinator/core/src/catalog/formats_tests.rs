@@ -211,6 +211,10 @@ fn build_sample_log() -> LogBuilder {
         expected,
         settings,
     }));
+    // The collection exists with other settings, so the command is rejected.
+    let name = builder.catalog.collections.values().next().unwrap().name.clone();
+    let settings = CollectionSettings { dimensions: Some(11), ..CollectionSettings::memory_entries() };
+    builder.log.push(CommandEnvelope::new(CatalogCommand::CreateCollection { name, settings }));
     // No command with a version may follow, because versions differ from log indexes afterwards.
     builder.push(CatalogCommand::SkipVersions { past: CatalogVersion(1_000) });
     let liveness = Liveness {

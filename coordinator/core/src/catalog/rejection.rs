@@ -102,7 +102,7 @@ pub enum CommandRejection {
     NameIsTable { name: CollectionName, collection: CollectionName },
     #[error("collection {name} does not exist; see GET /v1/collections")]
     NoSuchCollection { name: CollectionName },
-    #[error("{name} is the name of a collection; choose another name for the alias, or drop the collection first")]
+    #[error("collection {name} already exists; choose another name, or drop the collection first")]
     NameIsCollection { name: CollectionName },
     #[error(
         "{name} is an alias of collection {collection}; change that collection under its own name, or free \

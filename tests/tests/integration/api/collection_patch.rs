@@ -17,6 +17,10 @@ async fn patch_keeps_the_settings_that_it_omits() {
     let settings = json!({"dimensions": 2, "metric": "l2", "index": {"kind": "none"}, "ttl_seconds": 60});
     client.put(NOTES, &settings).await.expect(201);
 
+    let create_only = format!("{NOTES}?create_only=true");
+    client.put(&create_only, &settings).await.expect(200);
+    client.put(&create_only, &json!({"dimensions": 2, "metric": "l2"})).await.expect_problem(409, "already-exists");
+
     let patches = [
         json!({"index": {"profile": "speed"}}),
         json!({"text_index": {}}),

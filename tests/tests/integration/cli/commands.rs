@@ -94,7 +94,7 @@ async fn collections_are_created_and_dropped(atoll: &CommandLine) {
     let conflict = atoll.run(&["collection", "create", "notes", "--dimensions", "4"]).await.expect(1);
     conflict.expect_stderr(&["error:", "request id:", "dimensions 3", "changed to 4", "atoll collection show notes"]);
     let conflict = atoll.run(&["alias", "set", "notes", "memory_entries"]).await.expect(1);
-    conflict.expect_stderr(&["notes is the name of a collection", "atoll collection show notes"]);
+    conflict.expect_stderr(&["collection notes already exists", "atoll collection show notes"]);
     let created = atoll.json(&["collection", "create", "words", "--no-vectors", "--durability", "local"]).await;
     assert_eq!(
         (&created["name"], &created["dimensions"], &created["state"]),

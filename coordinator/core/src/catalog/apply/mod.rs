@@ -116,6 +116,12 @@ impl Catalog {
             CatalogCommand::RemoveCoordinator { id } => self.remove_coordinator(id),
             CatalogCommand::RegisterWorker(worker) => self.register_worker(version, worker),
             CatalogCommand::PutCollection { name, settings } => self.put_collection(version, name, settings),
+            CatalogCommand::CreateCollection { name, settings } => match self.collection(&name) {
+                Some((_, existing)) if existing.settings != settings => {
+                    CommandOutcome::Rejected(CommandRejection::NameIsCollection { name })
+                }
+                Some(_) | None => self.put_collection(version, name, settings),
+            },
             CatalogCommand::UpdateCollection { id, expected, settings } => {
                 self.update_collection(version, id, &expected, settings)
             }

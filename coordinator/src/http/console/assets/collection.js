@@ -41,7 +41,7 @@ export async function openNewCollection(signal) {
   }
 
   async function submit(dialog) {
-    // PUT would replace the settings of an existing collection.
+    // `create_only` covers a concurrent creation, but accepts an existing collection with equal settings.
     const { collections } = await get('/v1/collections');
     if (collections.some((collection) => collection.name === name.value)) {
       throw new Error(`The collection ${name.value} already exists. Choose another name.`);
@@ -53,7 +53,7 @@ export async function openNewCollection(signal) {
       embedder: [OWN_VECTORS, NO_VECTORS].includes(vectors.value) ? undefined : vectors.value,
       text_index: language.value ? { language: language.value } : undefined,
     };
-    await request('PUT', collectionPath(name.value), { body });
+    await request('PUT', `${collectionPath(name.value)}?create_only=true`, { body });
     dialog.close();
     toast('Collection created');
     location.hash = href('data', { collection: name.value });

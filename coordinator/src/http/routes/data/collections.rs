@@ -40,6 +40,20 @@ pub(crate) struct ChangeQuery {
     force: bool,
 }
 
+#[derive(Debug, Clone, Copy, Deserialize, utoipa::IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct PutQuery {
+    /// Change the collection's `model`, although the stored vectors are not recomputed.
+    #[serde(default)]
+    #[param(required = false)]
+    force: bool,
+    /// Fail with `already-exists` instead of changing an existing collection's settings.
+    #[serde(default)]
+    #[param(required = false)]
+    create_only: bool,
+}
+
 /// List collections.
 #[utoipa::path(get, path = "/v1/collections", tag = "collections",
     responses((status = 200, description = "The collections", body = CollectionList)))]
@@ -69,14 +83,14 @@ pub(crate) async fn show(
 /// Only some settings can be changed after creation. Responds once every server has the
 /// collection's tables.
 #[utoipa::path(put, path = "/v1/collections/{c}", tag = "collections",
-    params(("c" = CollectionName, Path), ChangeQuery),
+    params(("c" = CollectionName, Path), PutQuery),
     request_body = CollectionSettings,
     responses((status = 200, description = "The collection was updated or already matched", body = CollectionInfo),
         (status = 201, description = "The collection was created", body = CollectionInfo)))]
 pub(crate) async fn put(
     State(app): State<AppState>,
     PathParams(name): PathParams<CollectionName>,
-    QueryParams(query): QueryParams<ChangeQuery>,
+    QueryParams(query): QueryParams<PutQuery>,
     options: RequestOptions,
     body: JsonBody<CollectionSettings>,
 ) -> ApiResult<Response> {
@@ -86,10 +100,14 @@ pub(crate) async fn put(
     if settings.embedder.is_some() || settings.model.is_some() || settings.index_kind() == IndexKind::Vchordrq {
         app.node.catch_up(deadline).await?;
     }
-    let settings = complete_settings(&app, &name, settings, query, deadline).await?;
+    let settings = complete_settings(&app, &name, settings, query.force, deadline).await?;
 
     // Propose even if the local catalog shows no difference, because it may be stale.
-    let command = CatalogCommand::PutCollection { name: name.clone(), settings };
+    let command = if query.create_only {
+        CatalogCommand::CreateCollection { name: name.clone(), settings }
+    } else {
+        CatalogCommand::PutCollection { name: name.clone(), settings }
+    };
     let proposed = app.node.propose(command, deadline).await?;
     let version = app.node.routing_table().catalog.version_at(proposed.index);
     let (id, changed_at) = match proposed.outcome {
@@ -140,7 +158,7 @@ pub(crate) async fn patch(
         let (id, collection) = routing.catalog.collection(&name).ok_or_else(|| not_found(&name))?;
 
         let settings = patched_settings(&collection.settings, &changes).map_err(invalid_patch)?;
-        let settings = complete_settings(&app, &name, settings, query, deadline).await?;
+        let settings = complete_settings(&app, &name, settings, query.force, deadline).await?;
 
         let expected = Box::new(collection.settings.clone());
         let command = CatalogCommand::UpdateCollection { id, expected, settings };
@@ -178,7 +196,7 @@ async fn complete_settings(
     app: &AppState,
     name: &CollectionName,
     mut settings: CollectionSettings,
-    ChangeQuery { force }: ChangeQuery,
+    force: bool,
     deadline: Instant,
 ) -> ApiResult<CollectionSettings> {
     let routing = app.node.routing_table();

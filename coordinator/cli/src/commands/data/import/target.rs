@@ -145,7 +145,8 @@ pub(super) async fn create(
         "text_index": proposal.text_index,
         "embedder": proposal.embedder,
     });
-    let created: CollectionInfo = client.put(&path::collection(collection, ""), &body).await?.json()?;
+    let created: CollectionInfo =
+        client.put(&path::collection(collection, "?create_only=true"), &body).await?.json()?;
 
     Ok(created.settings)
 }
