@@ -154,6 +154,7 @@ async fn run_until_shutdown(config: AgentConfig, shutdown: LocalBoxFuture<'_, ()
     let identity_file = config.identity_file.clone().or_else(|| layout.as_ref().map(ServerLayout::identity_file));
     let identity_file = identity_file.ok_or_else(|| missing_setting("identity_file"))?;
     let _identity_lock = WorkerIdentity::lock(&identity_file)?;
+    WorkerIdentity::check_format(&identity_file)?;
 
     tokio::pin!(shutdown);
     if Box::pin(restore::run(&config, &credentials, &identity_file, &mut shutdown)).await?.is_break() {

@@ -12,6 +12,7 @@ use crate::postgres::connect::ConnectOptions;
 use crate::postgres::error::PgError;
 use crate::postgres::session::PgSession;
 use crate::server::install::version::is_newer;
+use crate::server::migrations;
 use crate::server::roles::REPLICA_ROLE;
 use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{COORDINATOR_ROLE, MOVE_ROLE};
@@ -50,13 +51,7 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
     session.run("set synchronous_commit", "set synchronous_commit = local").await?;
 
     ensure_extension(&session).await?;
-    // `bookkeeping.sql` runs in one transaction, so its newest table stands for all.
-    if !query_exists(&session, "select to_regclass($1) is not null", "atoll.namespaces").await? {
-        let operation =
-            "create the schema `atoll`; grant `create` on the database, or create the schema for the agent's user";
-        session.run(operation, include_str!("bookkeeping.sql")).await?;
-    }
-    session.run("upgrade the tables for resharding", include_str!("upgrade_for_resharding.sql")).await?;
+    migrations::apply_missing(&session).await?;
 
     ensure_role(&session, COORDINATOR_ROLE, "", password).await?;
     match ensure_role(&session, MOVE_ROLE, "", password).await {

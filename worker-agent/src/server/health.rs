@@ -7,7 +7,7 @@ use crate::postgres::session::PgSession;
 use crate::postgres::{applied_version, wal_position};
 use crate::server::endpoints::{EndpointSelector, NoPrimaryError};
 use crate::server::validation::{ServerRejection, validate_server};
-use crate::server::{bootstrap, endpoints, info};
+use crate::server::{bootstrap, endpoints, info, migrations};
 use crate::state::issues::IssueSource;
 use crate::state::server_info::ServerInfo;
 use crate::state::worker::{ServerState, WorkerContext};
@@ -189,6 +189,8 @@ async fn prepare_server(worker: &WorkerContext) -> Result<(PgSession, ServerInfo
     drop(first_session);
 
     bootstrap::ensure_database(options).await?;
+    reject_newer_schema(worker).await?;
+
     let password = Secret::read(&worker.config.postgres_password_file)?;
     bootstrap::prepare_database(options, &password).await?;
     let session = options.connect(STATEMENT_TIMEOUT).await?;
@@ -203,6 +205,16 @@ async fn prepare_server(worker: &WorkerContext) -> Result<(PgSession, ServerInfo
     worker.status.set_applied_version(version_row.and_then(|row| row.applied));
     worker.status.wal.add(wal_position::flush_position(&session).await);
     Ok((session, server_info))
+}
+
+/// Fails if a newer release has migrated the database, so that this agent must not change it.
+async fn reject_newer_schema(worker: &WorkerContext) -> Result<(), NotReadyReason> {
+    let session = worker.connect_options().connect(STATEMENT_TIMEOUT).await?;
+    let Some(release) = migrations::find_incompatible_release(&session).await? else { return Ok(()) };
+
+    let rejection = ServerRejection::SchemaTooNew { release };
+    worker.status.set_rejection(rejection.to_string());
+    Err(rejection.into())
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -14,6 +14,7 @@ pub mod info;
 pub mod init;
 pub mod install;
 pub mod layout;
+pub mod migrations;
 pub mod pgbackrest;
 pub mod process;
 pub mod roles;

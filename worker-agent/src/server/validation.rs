@@ -10,6 +10,10 @@ use crate::state::server_info::ServerInfo;
 pub enum ServerRejection {
     #[error("PostgreSQL {version} is older than {MIN_POSTGRES_MAJOR}: upgrade it")]
     PostgresTooOld { version: String },
+    #[error(
+        "Atoll {release} has migrated the database, and this agent cannot use it: install that release or a newer one"
+    )]
+    SchemaTooNew { release: String },
     /// The server is a standby.
     #[error("the server is in recovery: register its primary, or promote it")]
     InRecovery,

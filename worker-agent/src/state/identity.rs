@@ -8,10 +8,23 @@ use crate::state::lock_file::try_lock_file;
 use atoll_common::fs::write_atomically;
 use atoll_proto::internal::agent::PostgresInfo;
 use atoll_proto::{GroupId, WorkerId};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+
+/// The format of the identity file, and of all other files that the agent keeps next to it.
+const FORMAT: u32 = 1;
+
+/// The identity file. Every format has the field `format`.
+#[derive(Serialize, Deserialize)]
+struct IdentityFile<T> {
+    #[serde(default)]
+    format: u32,
+    #[serde(flatten)]
+    contents: T,
+}
 
 /// The contents of the identity file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +69,12 @@ pub enum IdentityError {
     /// Another agent holds the file's lock.
     #[error("another running agent uses the identity file {}: give each agent its own `identity_file`", path.display())]
     InUse { path: PathBuf },
+    #[error(
+        "{} was written by a newer version of Atoll (format {format}; this version supports up to {FORMAT}): \
+         install that version again",
+        path.display()
+    )]
+    TooNew { path: PathBuf, format: u32 },
     /// The file does not contain a valid identity.
     #[error("the identity file {} is corrupt: restore it, or remove it to join as a new worker", path.display())]
     Corrupt { path: PathBuf, source: serde_json::Error },
@@ -87,6 +106,18 @@ impl WorkerIdentity {
         }
     }
 
+    /// Fails with [`IdentityError::TooNew`] if a newer version wrote the file. Ignores other problems,
+    /// which [`Self::load_or_create`] reports.
+    pub fn check_format(path: &Path) -> Result<(), IdentityError> {
+        let bytes = std::fs::read(path).unwrap_or_default();
+        let format = serde_json::from_slice::<IdentityFile<IgnoredAny>>(&bytes).map_or(FORMAT, |file| file.format);
+        if format > FORMAT {
+            return Err(IdentityError::TooNew { path: path.to_owned(), format });
+        }
+
+        Ok(())
+    }
+
     /// Loads the identity, or generates and saves a new one if the file does not exist.
     ///
     /// # Errors
@@ -114,7 +145,8 @@ impl WorkerIdentity {
 
     /// Writes the identity file atomically.
     pub fn save(&self, path: &Path) -> Result<(), IdentityError> {
-        let json = serde_json::to_vec_pretty(self).expect("strings and numbers always serialize");
+        let file = IdentityFile { format: FORMAT, contents: self };
+        let json = serde_json::to_vec_pretty(&file).expect("strings and numbers always serialize");
         write_atomically(path, &json, 0o600).map_err(|source| IdentityError::File { path: path.to_owned(), source })
     }
 }

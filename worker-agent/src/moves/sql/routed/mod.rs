@@ -13,7 +13,7 @@
 //! equal the later snapshot, provided that it is no older than any that was read before.
 //!
 //! Each row's column `written` holds the ID of its last writer, and triggers write the tombstones to
-//! `atoll.deleted_rows`. See `server/bookkeeping.sql` and [`crate::schema::sql::table_spec`].
+//! `atoll.deleted_rows`. See `server/migrations/` and [`crate::schema::sql::table_spec`].
 //!
 //! [`markers`] is the source's side. On a target, `copier` drives `batch` and `transfer` over the
 //! connections in [`readers`], and commits the rows together with the [`progress`]. Both sides check

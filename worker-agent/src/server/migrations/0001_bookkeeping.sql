@@ -1,4 +1,12 @@
 create schema if not exists atoll;
+create table if not exists atoll.migrations (
+    version integer primary key,
+    -- An agent can use this database if it knows the migration with this version.
+    min_agent_version integer not null,
+    release text not null,
+    applied_at timestamptz not null default now()
+);
+comment on table atoll.migrations is 'schema migrations that were applied; maintained by atoll-agent';
 create table if not exists atoll.applied (
     only_row boolean primary key default true check (only_row),
     cluster_id text not null,
