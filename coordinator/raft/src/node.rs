@@ -195,6 +195,7 @@ impl CatalogNode {
         // required. An operator who already counted the new voter might stop one coordinator too
         // many.
         let voters = metrics.membership_config.membership().get_joint_config().first();
+        let versions = self.coordinator_versions();
         let coordinators = routing.catalog.coordinators.iter().map(|(id, coordinator)| {
             let is_voter = voters.is_some_and(|voters| voters.contains(&id.0));
             let role = if is_voter { "voter" } else { "learner" };
@@ -204,6 +205,7 @@ impl CatalogNode {
                 internal: coordinator.internal.clone(),
                 role: role.to_owned(),
                 up: *id == self.id() || self.shared.peers.is_up(*id),
+                version: versions.get(id).map(|version| version.release.clone()),
             }
         });
 

@@ -11,6 +11,7 @@ use atoll_core::diagnostics::reachability::AgentReachability;
 use atoll_core::diagnostics::readiness::{ImpairmentLevel, PeerLevels};
 use atoll_core::recovery::CopyPositions;
 use atoll_core::routing::RoutingTable;
+use atoll_proto::internal::version::MemberVersion;
 use atoll_proto::{CoordinatorId, WorkerId};
 use futures::StreamExt;
 use futures::future::join_all;
@@ -37,6 +38,7 @@ const PROBE_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub struct PeerHealth {
     pub cluster_id: String,
     pub id: CoordinatorId,
+    pub version: MemberVersion,
     /// The current Raft term.
     pub term: u64,
     /// On the leader, each coordinator's Raft match index, or 0 if it has none. Empty on any other
@@ -67,6 +69,7 @@ impl PeerHealth {
         Self {
             cluster_id: cluster_id.to_owned(),
             id,
+            version: MemberVersion::current(),
             term: 0,
             matched: BTreeMap::new(),
             reachability: AgentReachability::default(),
@@ -124,6 +127,13 @@ impl CatalogNode {
     pub fn is_stalled_behind_peers(&self) -> bool {
         self.is_disk_stalled()
             && self.shared().peers.up.read().expect(UNPOISONED).values().any(|peer| !peer.disk_stalled)
+    }
+
+    /// Returns the versions of this coordinator and of the peers that passed the latest health check.
+    pub fn coordinator_versions(&self) -> BTreeMap<CoordinatorId, MemberVersion> {
+        let peers = self.shared().peers.up.read().expect(UNPOISONED);
+        let versions = peers.values().map(|peer| (peer.id, peer.version.clone()));
+        versions.chain([(self.id(), MemberVersion::current())]).collect()
     }
 
     /// Summarizes the impairments of the peers that passed the latest health check.

@@ -6,6 +6,7 @@ use super::node::{CatalogNode, LeaderLocation};
 use atoll_common::http::client::CallError;
 use atoll_core::catalog::{CatalogCommand, CommandEnvelope, CommandOutcome, FORMAT};
 use atoll_proto::api::problem::{Problem, ProblemCode};
+use atoll_proto::internal::version::MIN_PROTOCOL;
 use openraft::error::ClientWriteError;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
@@ -203,8 +204,17 @@ impl CatalogNode {
         let _ = timeout_at(deadline, applied.wait_for(|applied| *applied >= index)).await;
     }
 
-    /// Rejects a change while the workers may have a newer catalog.
+    /// Rejects a change that a member could not read, and any while the workers may have a newer catalog.
     async fn check_allowed(&self, command: &CatalogCommand) -> Result<(), ProposeError> {
+        let format = command.format();
+        if format > MIN_PROTOCOL
+            && let Some(member) =
+                self.routing_table().catalog.find_outdated_member(format, &self.coordinator_versions())
+        {
+            let detail = format!("{member} is down, or runs a release without this feature: upgrade it first");
+            return Err(ProposeError::Rejected(Problem::invalid("", detail).into()));
+        }
+
         if command.is_allowed_while_outdated() {
             return Ok(());
         }

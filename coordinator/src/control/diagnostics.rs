@@ -14,7 +14,7 @@ use atoll_core::diagnostics::reachability::find_partitions;
 use atoll_core::diagnostics::{
     ArchiveHealth, ClusterHealth, CoordinatorPartition, DeploymentSettings, GroupHealth, MemberHealth, MoveHealth,
     MoveObservation, ShardSpace, StaleCopy, StallTracker, WorkerHealth, WorkerIndexes, deployment_findings, diagnose,
-    ignored_setting_findings,
+    ignored_setting_findings, mixed_versions_finding,
 };
 use atoll_core::moves::MoveSide;
 use atoll_core::rebalance::suggest_for_size;
@@ -200,6 +200,9 @@ impl Diagnostics {
             routing.shards().iter().filter(|route| catalog.shard_range(route.shard).namespace().is_none());
         let placed_shards = routing.shards().len() as u32;
 
+        let mut deployment = deployment_findings(catalog, &self.settings);
+        deployment.extend(mixed_versions_finding(&catalog.members_by_release(&self.node.coordinator_versions())));
+
         ClusterHealth {
             has_leader: cluster.leader.is_some(),
             is_behind_workers: self.status_cache.is_ahead_of(&routing),
@@ -233,7 +236,7 @@ impl Diagnostics {
             shard_space: self.shard_space(catalog),
             oversized_shards: self.oversized_shards(catalog),
             hot_namespace,
-            deployment: deployment_findings(catalog, &self.settings),
+            deployment,
         }
     }
 

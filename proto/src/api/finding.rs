@@ -78,6 +78,8 @@ pub enum FindingCode {
     OpenAccess,
     /// A setting that applies only to a new cluster differs from the existing cluster.
     SettingIgnored,
+    /// The coordinators and agents run different releases.
+    MixedVersions,
     /// A coordinator lacks a collection's embedder, or has it with another model than that of the vectors.
     EmbedderMismatch,
     /// A re-embedding job waits for an operator, or is retrying a failure.

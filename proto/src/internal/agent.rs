@@ -19,6 +19,7 @@ use crate::internal::moves::MoveProgress;
 use crate::internal::replication::{Incarnation, MemberStatus};
 use crate::internal::server_issue::ServerIssue;
 use crate::internal::sql_access::SqlLogin;
+use crate::internal::version::MemberVersion;
 use crate::internal::wal_report::WalReport;
 use crate::{
     CatalogVersion, CollectionId, CollectionName, Generation, GroupId, GroupName, Lsn, MoveId, Namespace, ShardId,
@@ -148,6 +149,7 @@ pub struct WorkerRegistration {
     /// True if the agent archives WAL whenever its server is the primary.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub archives: bool,
+    pub agent_version: MemberVersion,
 }
 
 /// The response to a [`RegistrationRequest`].

@@ -12,6 +12,7 @@
 //! - [`replication`]: a group's replication state, and the failover rules for its members.
 //! - [`server_issue`]: problems that an agent found on its PostgreSQL server.
 //! - [`sql_access`]: read-only SQL logins.
+//! - [`version`]: the members' releases and protocol versions.
 
 pub mod agent;
 pub mod archive;
@@ -27,5 +28,6 @@ pub mod replication;
 pub mod restore;
 pub mod server_issue;
 pub mod sql_access;
+pub mod version;
 pub mod wal_report;
 mod worker_database;

@@ -18,6 +18,7 @@ use atoll_proto::error_chain;
 use atoll_proto::internal::agent::{
     PostgresAddress, PostgresInfo, RegistrationRequest, RegistrationResponse, WorkerRegistration,
 };
+use atoll_proto::internal::version::MemberVersion;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -175,6 +176,7 @@ impl WorkerRegistrar {
             incarnation: self.member.as_ref().map(|member| member.incarnation()),
             follows_primary: !config.postgres.endpoints.is_empty(),
             archives: config.archive.is_some(),
+            agent_version: MemberVersion::current(),
         };
 
         let cluster_id = self.worker.membership().map(|membership| membership.cluster_id);

@@ -48,6 +48,7 @@ impl CommandEnvelope {
 /// command is deterministic.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "commands are rare and short-lived")]
 pub enum CatalogCommand {
     /// Sets the cluster's immutable parameters. Only the first such command succeeds.
     InitCluster {

@@ -6,6 +6,7 @@
 
 #![allow(clippy::unwrap_used)]
 use super::*;
+use crate::catalog::embedding::reembed::{NewModel, ReembedStep};
 use crate::catalog::testing::{init_replicated, member, restore_command, two_groups};
 use crate::failover::ReplicationChange;
 use crate::moves::{CleanupItem, PhaseResult};
@@ -203,7 +204,7 @@ fn build_sample_log() -> LogBuilder {
     let report = WalReport { first: reading, latest: reading };
     builder.log.push(CommandEnvelope::new(CatalogCommand::RecordWal { group: a, report }));
     builder.log.push(CommandEnvelope::new(CatalogCommand::AcknowledgeLoss { group: a }));
-    // No collection has this ID, so the log only fixes the command's encoding.
+    // No collection has this ID, so the log only fixes these commands' encoding.
     let settings = CollectionSettings::memory_entries();
     let expected = Box::new(settings.clone());
     builder.log.push(CommandEnvelope::new(CatalogCommand::UpdateCollection {
@@ -211,6 +212,17 @@ fn build_sample_log() -> LogBuilder {
         expected,
         settings,
     }));
+    let model = NewModel { embedder: "e".to_owned(), model: "m".to_owned(), dimensions: 3 };
+    let job = CollectionId(0);
+    for step in [
+        ReembedStep::Start { collection: job, model, allow_missing_vectors: true },
+        ReembedStep::Report { job, progress: Default::default() },
+        ReembedStep::Switch { job },
+        ReembedStep::Finish { job },
+        ReembedStep::Cancel { collection: job },
+    ] {
+        builder.log.push(CommandEnvelope::new(CatalogCommand::Reembed { step }));
+    }
     // The collection exists with other settings, so the command is rejected.
     let name = builder.catalog.collections.values().next().unwrap().name.clone();
     let settings = CollectionSettings { dimensions: Some(11), ..CollectionSettings::memory_entries() };

@@ -3,6 +3,7 @@
 use atoll_proto::api::admin::{GroupState, WorkerLocation, WorkerMode};
 use atoll_proto::internal::agent::{PostgresAddress, PostgresInfo};
 use atoll_proto::internal::replication::{MemberReport, ReplicaId, ReplicationState};
+use atoll_proto::internal::version::MemberVersion;
 use atoll_proto::{CatalogVersion, Generation, GroupId, GroupName, WorkerId, WorkerName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -40,6 +41,7 @@ pub struct Worker {
     /// Whether the agent has an archive, and so needs a copy of each catalog version.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub archives: bool,
+    pub agent_version: MemberVersion,
     /// The UIDs of agents that previously had this name. They cannot register again.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub replaced_uids: BTreeSet<String>,

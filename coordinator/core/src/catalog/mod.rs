@@ -23,6 +23,7 @@ mod sql_logins;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod vectorchord;
+mod versions;
 
 pub use api_key::{ApiKey, KeyDigest};
 pub use apply::RegistrationEffect;
@@ -41,6 +42,7 @@ use atoll_proto::api::api_key::KeyId;
 use atoll_proto::api::collection::CollectionState;
 use atoll_proto::internal::catalog_history::CatalogHistory;
 use atoll_proto::internal::sql_access::SqlLogin;
+use atoll_proto::internal::version::PROTOCOL;
 use atoll_proto::{
     CatalogVersion, CollectionId, CollectionName, CollectionSettings, CoordinatorId, Generation, GroupId, MoveId,
     ShardId, SqlLoginName, WorkerId,
@@ -50,7 +52,7 @@ use std::collections::BTreeMap;
 
 /// The newest format of snapshots and commands that this binary can read. A coordinator that finds a
 /// newer one stops. Each command and snapshot is written in the oldest format that can express it.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = PROTOCOL;
 
 /// The number of catalog versions and Raft terms to skip after a recovery or a restore. It is assumed
 /// to exceed the progress of the lost coordinators, whose versions and IDs may still be in use.

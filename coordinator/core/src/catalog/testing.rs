@@ -12,6 +12,7 @@ use atoll_proto::internal::agent::{PostgresAddress, PostgresInfo, WorkerRegistra
 use atoll_proto::internal::archive::Stanza;
 use atoll_proto::internal::replication::Incarnation;
 use atoll_proto::internal::restore::{RecoveryJob, RecoveryTarget, SchemaRepairs};
+use atoll_proto::internal::version::MemberVersion;
 use atoll_proto::{CoordinatorId, MoveId};
 
 pub fn init(shard_count: u32, initial_groups: u32) -> CatalogCommand {
@@ -81,6 +82,7 @@ pub fn worker(name: &str) -> WorkerRegistration {
         incarnation: None,
         follows_primary: false,
         archives: false,
+        agent_version: MemberVersion::current(),
     }
 }
 

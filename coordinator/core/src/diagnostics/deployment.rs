@@ -77,6 +77,21 @@ pub fn ignored_setting_findings(catalog: &Catalog, settings: &DeploymentSettings
     findings
 }
 
+/// Reports an upgrade that is not complete. The argument is the result of [`Catalog::members_by_release`].
+pub fn mixed_versions_finding(releases: &BTreeMap<String, Vec<String>>) -> Option<Finding> {
+    let describe = |(release, members): (&String, &Vec<String>)| format!("{release} on {}", members.join(", "));
+    let descriptions: Vec<String> = releases.iter().map(describe).collect();
+
+    // A warning would stop the script of a rolling upgrade, which waits for `atoll doctor` after each step.
+    (releases.len() > 1).then(|| Finding {
+        severity: Severity::Info,
+        code: FindingCode::MixedVersions,
+        subject: "cluster".to_owned(),
+        detail: format!("the members run different releases: {}", descriptions.join("; ")),
+        action: "upgrade the remaining agents, and then the coordinators".to_owned(),
+    })
+}
+
 /// Reports a collection whose embedder this coordinator lacks, or has with another model.
 fn embedder_finding(collection: &Collection, settings: &DeploymentSettings) -> Option<Finding> {
     let name = &collection.name;

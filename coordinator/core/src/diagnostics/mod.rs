@@ -25,7 +25,7 @@ mod stalls;
 mod worker_health;
 
 pub use archives::ArchiveHealth;
-pub use deployment::{DeploymentSettings, deployment_findings, ignored_setting_findings};
+pub use deployment::{DeploymentSettings, deployment_findings, ignored_setting_findings, mixed_versions_finding};
 pub use groups::{GroupHealth, MemberHealth};
 pub use moves::{MoveHealth, move_capability_finding};
 pub use partitions::CoordinatorPartition;
@@ -117,7 +117,7 @@ pub struct ClusterHealth {
     /// The shared cache's address and connection error. `None` if the cache works or is not
     /// configured.
     pub shared_cache_failure: Option<String>,
-    /// The result of [`deployment_findings`].
+    /// The results of [`deployment_findings`] and [`mixed_versions_finding`].
     pub deployment: Vec<Finding>,
 }
 

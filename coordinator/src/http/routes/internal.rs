@@ -26,6 +26,7 @@ use atoll_proto::internal::catalog_copy::{CopyStatus, RECOVER_CATALOG_PATH};
 use atoll_proto::internal::catalog_history::CatalogPosition;
 use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, READY_PATH, UNJOINED_PATH};
 use atoll_proto::internal::restore::{RESTORE_PATH, RestoreReport};
+use atoll_proto::internal::version::MemberVersion;
 use atoll_proto::{GroupId, WorkerId};
 use atoll_raft::{
     APPEND_PATH, CatalogNode, ForwardedCommand, HEALTH_PATH, PROPOSE_PATH, PeerHealth, REMOVE_PATH,
@@ -232,6 +233,7 @@ async fn register(State(node): State<CatalogNode>, body: Bytes) -> HandlerResult
     node.comparison().check_current().await?;
 
     reject_other_cluster(&node.routing_table().catalog, cluster_id)?;
+    reject_incompatible_agent(&node.routing_table().catalog, &worker.agent_version)?;
     reject_newer_copy(&node, stored_catalog).await?;
     reject_duplicate_worker(&node.routing_table().catalog, &worker)?;
 
@@ -309,6 +311,21 @@ fn reject_other_cluster(catalog: &Catalog, theirs: Option<String>) -> ApiResult<
     let detail = format!(
         "this agent belongs to cluster {theirs}, but this is cluster {ours}: if the coordinators have lost their \
          data, run `atoll coordinator recover`; otherwise configure the agent with its own cluster's coordinators"
+    );
+    Err(Problem::new(ProblemCode::Forbidden, detail).into())
+}
+
+/// Rejects an agent that shares no protocol with this coordinator, or lacks a feature that is in use.
+fn reject_incompatible_agent(catalog: &Catalog, theirs: &MemberVersion) -> ApiResult<()> {
+    let ours = MemberVersion::current();
+    if ours.is_compatible(theirs, catalog.min_format()) {
+        return Ok(());
+    }
+
+    let detail = format!(
+        "this agent runs Atoll {}, which cannot work with this cluster's {}: install that release, and upgrade by \
+         one minor version at a time",
+        theirs.release, ours.release
     );
     Err(Problem::new(ProblemCode::Forbidden, detail).into())
 }

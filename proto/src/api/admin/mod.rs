@@ -49,6 +49,9 @@ pub struct CoordinatorInfo {
     pub role: String,
     /// Whether the coordinator that served the request has recently reached this one.
     pub up: bool,
+    /// The Atoll release that the coordinator runs. Null while it is down.
+    #[serde(default)]
+    pub version: Option<String>,
 }
 
 /// Body of `POST /v1/admin/coordinators`, which promotes a coordinator to a Raft voter. The
@@ -83,6 +86,9 @@ pub struct WorkerInfo {
     pub mode: WorkerMode,
     /// Whether both the agent and PostgreSQL have responded recently.
     pub up: bool,
+    /// The Atoll release that the agent ran when it last registered.
+    #[serde(default)]
+    pub version: String,
     /// The PostgreSQL version.
     pub postgres: String,
     /// The pgvector version.

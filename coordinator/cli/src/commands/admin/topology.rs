@@ -181,6 +181,7 @@ pub(super) fn workers_table(workers: &[WorkerInfo]) -> String {
             worker.location.host.clone(),
             mode.to_owned(),
             yes_no(worker.up),
+            worker.version.clone(),
             worker.postgres.clone(),
             worker.pgvector.clone(),
             or_dash(worker.bytes.map(format_bytes)),
@@ -189,7 +190,7 @@ pub(super) fn workers_table(workers: &[WorkerInfo]) -> String {
     });
 
     format_table(
-        &["WORKER", "GROUP", "ROLE", "HOST", "MODE", "UP", "POSTGRESQL", "PGVECTOR", "SIZE>", "FREE DISK>"],
+        &["WORKER", "GROUP", "ROLE", "HOST", "MODE", "UP", "ATOLL", "POSTGRESQL", "PGVECTOR", "SIZE>", "FREE DISK>"],
         rows,
     )
 }
@@ -203,10 +204,11 @@ pub(super) fn coordinators_table(cluster: &ClusterInfo) -> String {
             yes_no(coordinator.up),
             coordinator.http.clone(),
             coordinator.internal.clone(),
+            or_dash(coordinator.version.as_ref()),
         ]
     });
 
-    format_table(&["COORDINATOR>", "ROLE", "UP", "HTTP", "INTERNAL"], rows)
+    format_table(&["COORDINATOR>", "ROLE", "UP", "HTTP", "INTERNAL", "ATOLL"], rows)
 }
 
 #[cfg(test)]

@@ -553,6 +553,7 @@ fn new_worker(registration: WorkerRegistration, group: GroupId) -> Worker {
         capacity,
         location,
         archives,
+        agent_version,
         incarnation: _,
         follows_primary: _,
     } = registration;
@@ -571,6 +572,7 @@ fn new_worker(registration: WorkerRegistration, group: GroupId) -> Worker {
         capacity,
         location,
         archives,
+        agent_version,
         replaced_uids,
     }
 }

@@ -84,6 +84,7 @@ pub(crate) async fn workers(State(app): State<AppState>) -> ApiResult<Json<Worke
             role: role_name(*id == group.primary),
             mode: worker.mode,
             up: is_up,
+            version: worker.agent_version.release.clone(),
             postgres: server_info.version,
             pgvector: server_info.pgvector,
             bytes: measured.map(|status| status.bytes),
