@@ -120,6 +120,7 @@ nav:
       - reference/metrics.md
       - reference/findings.md
       - reference/limits.md
+      - reference/compatibility.md
       - reference/glossary.md
       - reference/benchmarks.md
       - reference/benchmarks/wordnet.md

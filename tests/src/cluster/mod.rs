@@ -72,6 +72,8 @@ pub struct Cluster {
     keep_directory: bool,
     /// The file of the network namespace for each member that has its own.
     network_namespaces: BTreeMap<String, PathBuf>,
+    /// The directory of another build, which the members use from their next start on.
+    binaries: Option<PathBuf>,
 }
 
 impl Cluster {
@@ -102,6 +104,7 @@ impl Cluster {
             finished: false,
             keep_directory: false,
             network_namespaces: BTreeMap::new(),
+            binaries: None,
         };
         if cluster.options.encrypted {
             let (ca, cert_dir) = (TestCa::new("cluster"), cluster.cert_dir());
@@ -288,6 +291,11 @@ impl Cluster {
         self.options.environment.push((name, value.to_owned()));
     }
 
+    /// Selects the build of the members that start from now on. `None` is the build under test.
+    pub fn use_binaries(&mut self, directory: Option<PathBuf>) {
+        self.binaries = directory;
+    }
+
     /// Restarts a member such as `coordinator-2` or `w1` with the configuration that `atoll dev`
     /// wrote, and returns its PID.
     pub fn start_member(&mut self, name: &str) -> u32 {
@@ -298,7 +306,8 @@ impl Cluster {
     /// Starts a member with the configuration file `config`, and returns its PID. The member is a
     /// coordinator if `name` starts with `coordinator`, and an agent otherwise.
     pub fn start_with_config(&mut self, name: &str, config: &Path) -> u32 {
-        let program = binary_path(if name.starts_with("coordinator") { "atoll" } else { "atoll-agent" });
+        let binary = if name.starts_with("coordinator") { "atoll" } else { "atoll-agent" };
+        let program = self.binaries.as_ref().map_or_else(|| binary_path(binary), |directory| directory.join(binary));
         let mut command = match self.network_namespaces.get(name) {
             // nsenter executes the binary without a fork, so the child's PID is the member's.
             Some(namespace) => {
