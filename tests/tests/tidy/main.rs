@@ -1,10 +1,11 @@
-//! Checks the repository's structural rules by reading its source files. Uses only `std`.
+//! Checks the repository's structural rules by reading its source files.
 
 #![allow(clippy::unwrap_used)]
 
 mod boundaries;
 mod files;
 mod layers;
+mod released;
 mod source;
 
 /// Fails with one line for each violation of `rule`.

@@ -11,6 +11,7 @@ mod healthy_cluster;
 mod lost_writes;
 mod metrics_reference;
 mod misconfiguration_findings;
+mod released_backup;
 mod replica_count;
 mod rolling_restart;
 mod schema_drift;
