@@ -25,7 +25,7 @@ pub(crate) use files::vector_file::VectorReader;
 pub(crate) use postgres::{SelectedColumn, plan_table};
 pub(crate) use reader::{CHUNK_BYTES, ImportInputError, ImportReader, open_decompressed};
 pub(crate) use table_import::{TableImport, TableMapping};
-pub(crate) use target::check_vector_model;
+pub(crate) use target::StatedModel;
 pub(crate) use upload::{upload, upload_to};
 
 use super::follow::FollowOptions;
@@ -111,8 +111,8 @@ pub(crate) struct ImportArgs {
     /// Read the vectors from this .npy, .fvecs or f16bin file, one row per entry.
     #[arg(long, value_name = "FILE")]
     vectors: Option<PathBuf>,
-    /// Confirm that the source's vectors are from this model. Required after the collection was
-    /// re-embedded.
+    /// Confirm that the source's vectors are from this model. Required if the collection records
+    /// its model, and the source does not.
     #[arg(long, value_name = "MODEL")]
     vector_model: Option<String>,
     /// Skip the first N entries and their vectors.
@@ -157,6 +157,10 @@ pub(crate) struct ImportArgs {
 }
 
 impl ImportArgs {
+    fn stated_model(&self) -> StatedModel<'_> {
+        StatedModel { model: self.vector_model.as_deref(), embedder: self.embedder.as_deref() }
+    }
+
     /// An import of only some passages does not show which others are stale.
     fn reads_all_rows(&self) -> bool {
         self.skip == 0 && self.limit.is_none()
@@ -243,7 +247,7 @@ async fn prepare(
     let not_found = match existing {
         Ok(info) => {
             if sample.iter().any(|entry| matches!(entry.vector, Some(Some(_))) && entry.vector_model.is_none()) {
-                check_vector_model(&info, args.vector_model.as_deref())?;
+                args.stated_model().check(&info)?;
             }
 
             target::check(args, &info.settings, &source.info, &sample)?;

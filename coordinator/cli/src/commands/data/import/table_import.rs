@@ -4,7 +4,7 @@ use super::field::EntryField;
 use super::mapping::{Mapping, MappingOptions};
 use super::postgres::{SelectedColumn, TablePlan, missing_table};
 use super::table::{Record, Schema};
-use super::{ImportArgs, prepare};
+use super::{ImportArgs, StatedModel, prepare};
 use crate::commands::data::follow;
 use crate::commands::postgres::is_postgres_scheme;
 use crate::output::CliOutput;
@@ -27,8 +27,7 @@ pub(crate) struct TableImport<'a> {
     pub(crate) namespace: Option<&'a Namespace>,
     /// The value of `--source-name`.
     pub(crate) source_name: Option<&'a str>,
-    /// The value of `--vector-model`.
-    pub(crate) vector_model: Option<&'a str>,
+    pub(crate) stated_model: StatedModel<'a>,
     pub(crate) rejects: Option<&'a Path>,
     pub(crate) restart: bool,
     pub(crate) wait_for_index: bool,
@@ -66,7 +65,7 @@ pub(super) async fn run(mut args: ImportArgs, client: &Client, output: &CliOutpu
         collection,
         namespace: args.mapping.namespace.as_ref(),
         source_name: args.source_name.as_deref(),
-        vector_model: args.vector_model.as_deref(),
+        stated_model: args.stated_model(),
         rejects: args.rejects.as_deref(),
         restart: args.restart,
         wait_for_index: args.wait_for_index,
@@ -84,7 +83,7 @@ impl TableImport<'_> {
 
     /// Returns a text that differs whenever the mapping options differ.
     pub(crate) fn describe_options(&self) -> String {
-        format!("{:?} {:?}", self.options, self.vector_model)
+        format!("{:?} {:?}", self.options, self.stated_model.model)
     }
 
     pub(crate) fn missing_table(&self) -> CommandError {

@@ -60,20 +60,31 @@ pub(super) fn check(
     )))
 }
 
-/// Fails if a source's vectors, which do not name their model, may be from another one than the
-/// collection's. `stated` is the value of `--vector-model`.
-pub(crate) fn check_vector_model(collection: &CollectionInfo, stated: Option<&str>) -> Result<(), CommandError> {
-    let Some(model) = collection.settings.model.as_deref() else { return Ok(()) };
-    let was_reembedded = collection.table.is_some();
-    if stated.map_or(!was_reembedded, |stated| stated == model) {
-        return Ok(());
-    }
+/// The options with which an import states the model of its vectors.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StatedModel<'a> {
+    pub(super) model: Option<&'a str>,
+    pub(super) embedder: Option<&'a str>,
+}
 
-    Err(CommandError::Failed(format!(
-        "collection {} now has vectors of the model {model}, and the source's may be from another model; pass \
-         --exclude-columns with the vector column to embed the texts, or --vector-model '{model}' if it is the same",
-        collection.name
-    )))
+impl StatedModel<'_> {
+    /// Fails if vectors that do not name their model may be from another one than the collection's.
+    pub(crate) fn check(self, collection: &CollectionInfo) -> Result<(), CommandError> {
+        let Some(model) = collection.settings.model.as_deref() else { return Ok(()) };
+
+        // A re-embedding can change the model and keep the embedder's name.
+        let original_embedder = collection.settings.embedder.as_deref().filter(|_| collection.table.is_none());
+        let names_embedder = self.embedder.is_some() && self.embedder == original_embedder;
+        if self.model.map_or(names_embedder, |stated| stated == model) {
+            return Ok(());
+        }
+
+        Err(CommandError::Failed(format!(
+            "collection {} has vectors of the model {model}, and the source's may be from another model; pass \
+             --vector-model '{model}' if it is the same, or --exclude-columns with the vector column to embed the texts",
+            collection.name
+        )))
+    }
 }
 
 fn check_dimensions(args: &ImportArgs, settings: &CollectionSettings, info: &SourceInfo) -> Result<(), CommandError> {

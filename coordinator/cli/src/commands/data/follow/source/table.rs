@@ -6,7 +6,7 @@ use crate::commands::data::follow::error::FollowError;
 use crate::commands::data::follow::layout::{Column, IdColumns, TableLayout};
 use crate::commands::data::follow::row::{RowKey, RowName, SourceRow, parse_id};
 use crate::commands::data::follow::target::Target;
-use crate::commands::data::import::{SelectedColumn, TableImport, TableMapping, check_vector_model, plan_table};
+use crate::commands::data::import::{SelectedColumn, TableImport, TableMapping, plan_table};
 use crate::output::{CliOutput, print_stderr, to_single_line};
 use atoll_proto::CollectionSettings;
 use postgres_protocol::escape::escape_identifier;
@@ -67,7 +67,7 @@ impl SourceTable {
             tag: target.tag.clone(),
         };
         if table.has_vectors() {
-            check_vector_model(&target.collection, import.vector_model)?;
+            import.stated_model.check(&target.collection)?;
         }
 
         table.check_vectors(import)?;
