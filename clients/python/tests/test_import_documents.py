@@ -52,7 +52,7 @@ def test_start_of_a_long_code_block_is_not_a_passage(
 
     cli.load("code.md", "--namespace", "code", "--source-name", "usage")
 
-    first = target.get("code", "usage#0")
+    first = target.get("code", "usage/code.md#0")
     assert first is not None and "an option" in (first.value or "")
 
 

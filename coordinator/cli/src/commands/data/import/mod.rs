@@ -125,7 +125,7 @@ pub(crate) struct ImportArgs {
     /// are rejected.
     #[arg(long)]
     allow_duplicates: bool,
-    /// Name that identifies the source in later imports. For documents, it replaces the source's
+    /// Name that identifies the source in later imports. For documents, it replaces the directory's
     /// absolute path in the keys. For a mirrored table, it is in the tag `atoll-source:NAME` (default:
     /// derived from the server, the database and the table).
     #[arg(long, value_name = "NAME", conflicts_with = "more_sources", value_parser = parse_source_name)]

@@ -3,6 +3,7 @@
 use super::format::Format;
 use super::{detect_format, is_regular_file, open_input};
 use crate::output::error::CommandError;
+use crate::output::{pluralize, print_stderr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -35,7 +36,7 @@ pub(super) struct SourceFile {
 #[derive(Clone, Copy, Default)]
 pub(super) struct ListOptions<'a> {
     pub(super) format: Option<Format>,
-    /// Replaces the only argument's path in the names of documents.
+    /// Replaces the only argument's directory in the names of documents.
     pub(super) source_name: Option<&'a str>,
     /// Whether a directory may have lost its last document.
     pub(super) allows_no_documents: bool,
@@ -86,12 +87,24 @@ impl Listing {
     /// Names each document by its absolute path, which no other file has, and which does not depend on the
     /// working directory or on the argument's spelling.
     fn name_documents(&mut self, source_name: Option<&str>) -> Result<(), CommandError> {
+        if source_name.is_some_and(|name| name.contains('/')) {
+            let message = "a source name for documents must not contain /, because it could overlap another source";
+            return Err(CommandError::Usage(message.to_owned()));
+        }
+
         for argument in &mut self.arguments {
             let absolute = resolve_directories(&argument.path).map_err(read_error(&argument.path))?;
-            argument.name = source_name.unwrap_or(&absolute.to_string_lossy()).trim_end_matches('/').into();
+            let name = match source_name {
+                Some(name) if argument.path.is_dir() => PathBuf::from(name),
+                Some(name) => Path::new(name).join(absolute.file_name().unwrap_or_default()),
+                None => absolute,
+            };
+            argument.name = require_utf8(&name)?.trim_end_matches('/').into();
         }
 
         for file in &mut self.files {
+            require_utf8(&file.path)?;
+
             let rename = |argument: &SourceFile| {
                 let relative = file.path.strip_prefix(&argument.path).ok()?;
                 let is_below = relative.components().all(|component| matches!(component, Component::Normal(_)));
@@ -133,11 +146,15 @@ impl Listing {
         let most_common = by_format.iter().rev().max_by_key(|(_, paths)| weight(paths)).map(|(format, _)| *format);
         let selected = stated.map(Format::family).or(most_common).unwrap_or(Format::Text);
 
-        let paths = by_format.remove(&selected).unwrap_or_default();
+        let mut paths = by_format.remove(&selected).unwrap_or_default();
         if paths.is_empty() && !(options.allows_no_documents && selected == Format::Text) {
             return Err(no_files(directory));
         }
         self.skipped_files += (found.len() - paths.len()) as u64;
+
+        if selected == Format::Text {
+            remove_escaping_links(directory, &mut paths)?;
+        }
 
         // A document that is not text is rejected later, and does not stop the import.
         let format = if selected == Format::Text { Some(selected) } else { stated };
@@ -160,6 +177,7 @@ fn walk(directory: &Path) -> Result<Vec<PathBuf>, CommandError> {
     for entry in WalkDir::new(directory).follow_links(true).into_iter().filter_entry(is_visible) {
         let entry = match entry {
             Ok(entry) => entry,
+            Err(error) if error.loop_ancestor().is_some() => continue,
             Err(error) if error.path().is_some_and(is_irrelevant_link) => continue,
             Err(error) => return Err(CommandError::Failed(format!("cannot list {}: {error}", directory.display()))),
         };
@@ -174,9 +192,36 @@ fn walk(directory: &Path) -> Result<Vec<PathBuf>, CommandError> {
     Ok(paths)
 }
 
-/// Returns whether `path` is a broken link that would not have been imported.
+/// Returns whether `path` is a broken link that is not a missing part of a data set.
 fn is_irrelevant_link(path: &Path) -> bool {
-    path.is_symlink() && !path.exists() && Format::from_name(path).is_none()
+    let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+    let is_data = !is_hidden && Format::from_name(path).is_some_and(|format| format != Format::Text);
+    path.is_symlink() && !path.exists() && !is_data
+}
+
+/// Removes the documents that a link takes from outside `directory`, which could be another tenant's or
+/// a secret. Data sets keep their links, because download caches consist of them.
+fn remove_escaping_links(directory: &Path, paths: &mut Vec<&Path>) -> Result<(), CommandError> {
+    let root = directory.canonicalize().map_err(read_error(directory))?;
+    let is_inside = |relative: &Path| root.join(relative).canonicalize().is_ok_and(|path| path.starts_with(&root));
+    let escapes = |relative: &mut &Path| !relative.ancestors().all(is_inside);
+
+    let removed: Vec<&Path> = paths.extract_if(.., escapes).collect();
+    if let Some(example) = removed.first() {
+        print_stderr(format_args!(
+            "warning: skipping {} that links take from outside the directory, such as {:?}; to import a linked \
+             directory, name it in the command",
+            pluralize(removed.len() as u64, "document"),
+            directory.join(example)
+        ));
+    }
+
+    Ok(())
+}
+
+/// A lossy conversion could give 2 documents the same name.
+fn require_utf8(path: &Path) -> Result<&str, CommandError> {
+    path.to_str().ok_or_else(|| CommandError::Failed(format!("the path {path:?} is not UTF-8; rename the file")))
 }
 
 /// Recognizes `_SUCCESS`, `_temporary/…` and similar files of Spark and Hive. Documents may have
@@ -238,7 +283,9 @@ fn read_error(path: &Path) -> impl Fn(io::Error) -> CommandError {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use std::ffi::OsStr;
     use std::fs;
+    use std::os::unix::ffi::OsStrExt;
 
     fn list_names(names: &[&str], stated: Option<Format>) -> Vec<String> {
         let directory = tempfile::tempdir().unwrap();
@@ -264,6 +311,36 @@ mod tests {
         assert_eq!(list_names(&names, None), ["_index.md", "a/b.txt"]);
         assert_eq!(list_names(&names, Some(Format::Csv)), ["c.csv"]);
         assert_eq!(list_names(&["README.md", "c.csv"], None), ["c.csv"]);
+    }
+
+    #[test]
+    fn documents_are_not_taken_from_outside_the_directory() {
+        let parent = tempfile::tempdir().unwrap();
+        let directory = parent.path().join("ada");
+        fs::create_dir(&directory).unwrap();
+        fs::write(parent.path().join("secret.md"), "a").unwrap();
+        fs::write(directory.join("own.md"), "a").unwrap();
+        for (target, link) in
+            [("../secret.md", "a.md"), ("..", "up"), (".", "loop"), ("gone", "b.md"), ("own.md", "c.md")]
+        {
+            std::os::unix::fs::symlink(target, directory.join(link)).unwrap();
+        }
+
+        let files =
+            list(&[&directory], ListOptions { source_name: Some("ada"), ..ListOptions::default() }).unwrap().files;
+        assert_eq!(files.iter().map(|file| &*file.name).collect::<Vec<_>>(), ["ada/c.md", "ada/own.md"]);
+    }
+
+    #[test]
+    fn ambiguous_document_names_are_rejected() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("a.md"), "a").unwrap();
+        assert!(
+            list(&[directory.path()], ListOptions { source_name: Some("w/sub"), ..ListOptions::default() }).is_err()
+        );
+
+        fs::write(directory.path().join(OsStr::from_bytes(b"M\xfcller.md")), "a").unwrap();
+        assert!(list(&[directory.path()], ListOptions::default()).is_err());
     }
 
     #[test]
