@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import Any, NamedTuple
 
-from ._values import naming_entry
+from ._values import naming_entry, to_name
 from ._wire import encode_fields, encode_json
 from .inputs import Name
 
@@ -37,6 +37,11 @@ def encode_entries(
 
         with naming_entry(f"entry {position} with the key {fields['key']!r}"):
             body = encode_fields(fields)
+        if namespace is not None and body["namespace"] != to_name(namespace, "the namespace"):
+            raise ValueError(
+                f"entry {position} has the namespace {body['namespace']!r}, and the call has "
+                f"{namespace!r}: remove one of them"
+            )
         yield EncodedEntry(body["namespace"], body["key"], encode_json(body))
 
 

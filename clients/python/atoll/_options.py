@@ -42,3 +42,9 @@ def require_scope(method: str, options: Mapping[str, Any]) -> None:
             f"{method}() needs a scope: pass namespace=…, namespaces=[…], prefix=… or "
             "all_namespaces=True"
         )
+
+
+def reject_unset_scope(method: str, options: Mapping[str, Any]) -> None:
+    """Raises `TypeError` for `namespace=None`, so that an unset variable never means all."""
+    if any(name in options for name in _SCOPES):
+        require_scope(method, options)

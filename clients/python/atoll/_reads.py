@@ -9,7 +9,7 @@ from urllib.parse import quote, urlencode
 
 from . import _wire as wire
 from ._catalog import unless_missing
-from ._options import check_names, require_scope
+from ._options import check_names, reject_unset_scope, require_scope
 from ._session import Operation, Page, PagedOperation, Session
 from ._values import to_name
 from .errors import error_from_problem
@@ -77,6 +77,7 @@ class ReadOperations:
         if "group_by" in scope:
             raise TypeError("count() returns one number: use count_by(field) for groups")
         check_names("count", scope, Scope)
+        reject_unset_scope("count", scope)
 
         request = wire.encode_options(scope)
         body = yield from self._session.request("POST", self._path("entries", "count"), request)
@@ -90,6 +91,7 @@ class ReadOperations:
         `field` is `namespace`, `tags` or a metadata path. Each element of an array is a value.
         """
         check_names("count_by", scope, Scope)
+        reject_unset_scope("count_by", scope)
 
         request = wire.encode_options({**scope, "group_by": field, "limit": limit})
         body = yield from self._session.request("POST", self._path("entries", "count"), request)
@@ -117,6 +119,7 @@ class ReadOperations:
         Without namespaces, exports the entire collection. The pages are not one snapshot.
         """
         check_names("export", scope, Scope)
+        reject_unset_scope("export", scope)
 
         include = ["value", "metadata", "tags", "vector"]
         request = wire.encode_options({**scope, "order": "key:asc", "include": include})

@@ -111,9 +111,9 @@ class CollectionOperations(ReadOperations):
     ) -> Operation[BatchResult]:
         """Creates or replaces any number of entries. Raises `BatchError` if some fail.
 
-        `namespace` applies to entries without their own. `vectors` has one row per entry, such as
-        a NumPy matrix. `progress` turns the bar on or off, or is a function that receives the
-        number of entries in each finished request.
+        With `namespace`, an entry that names another one raises `ValueError`. `vectors` has one row
+        per entry, such as a NumPy matrix. `progress` turns the bar on or off, or is a function that
+        receives the number of entries in each finished request.
         """
         write_key = key_or_new(idempotency_key)
         results: list[WriteResult] = []

@@ -28,6 +28,23 @@ def fill(notes: Collection, namespace: str) -> None:
     )
 
 
+def test_upsert_never_writes_outside_its_namespace(notes: Collection, namespace: str) -> None:
+    fill(notes, namespace)
+
+    with pytest.raises(ValueError, match="remove one of them"):
+        notes.upsert(notes.export(namespace=namespace), namespace=f"{namespace}/copy")
+    assert notes.upsert(notes.export(namespace=namespace), namespace=namespace).written == 3
+
+
+def test_unset_namespace_does_not_count_all_tenants(notes: Collection) -> None:
+    unset: Any = None
+
+    with pytest.raises(TypeError, match="needs a scope"):
+        notes.count(namespace=unset)
+    with pytest.raises(TypeError, match="needs a scope"):
+        notes.count_by("namespace", prefix=unset)
+
+
 def test_omitted_fields_differ_from_null(notes: Collection, namespace: str) -> None:
     notes.put(namespace, "k", "a", vector=np.array([1, 2, 3], ">f8"), ttl_seconds=3600)
     entry = read(notes, namespace, "k")

@@ -92,6 +92,8 @@ class AtollVectorStore(VectorStore):
         `batch_size` is the most documents per request.
         """
         reject_arguments("add_texts", kwargs)
+        if isinstance(texts, str):
+            raise TypeError("add_texts() takes a list of texts, not one string")
 
         texts = list(texts)
         given = ids or [None] * len(texts)
