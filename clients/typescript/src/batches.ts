@@ -36,16 +36,48 @@ export async function* encodeEntries<M>(
   }
 }
 
-function encodeEntry<M>(entry: NewEntry<M>, index: number, fallback?: string): EncodedEntry {
+function encodeEntry<M>(entry: NewEntry<M>, index: number, shared?: string): EncodedEntry {
   const key = requireString(entry?.key, `entries[${index}].key`);
   const location = `entries[${index}] (key ${JSON.stringify(key)})`;
 
-  const namespace = entry.namespace ?? fallback;
+  const namespace = entry.namespace ?? shared;
   if (namespace === undefined) {
     throw invalid(location, "has no namespace", "set it in the entry or in the options");
   }
+  if (shared !== undefined && namespace !== shared) {
+    throw invalid(location, "has another namespace than the options", "remove one of them");
+  }
 
   return { namespace, key, json: encodeFields({ ...entry, namespace }, location) };
+}
+
+/** Yields the items of `source`, and throws once `signal` aborts, even while `source` stalls. */
+export async function* untilAborted<T>(
+  source: AsyncGenerator<T>,
+  signal: AbortSignal | undefined,
+): AsyncGenerator<T> {
+  let reject: (reason: unknown) => void = () => {};
+  const onAbort = () => reject(signal?.reason);
+  signal?.addEventListener("abort", onAbort);
+
+  try {
+    while (true) {
+      signal?.throwIfAborted();
+      const next = await new Promise<IteratorResult<T>>((resolve, rejectNext) => {
+        reject = rejectNext;
+        source.next().then(resolve, rejectNext);
+      });
+      if (next.done) {
+        return;
+      }
+
+      yield next.value;
+    }
+  } finally {
+    signal?.removeEventListener("abort", onAbort);
+    // A stalled source closes only after its next item, so the call does not wait for that.
+    source.return(undefined).catch(() => {});
+  }
 }
 
 /** Groups entries into batches. An entry larger than `maxBytes` gets a batch of its own. */

@@ -9,6 +9,7 @@ import {
   MAX_ITEMS_PER_REQUEST,
   nameRejectedEntry,
   split,
+  untilAborted,
 } from "./batches.ts";
 import { encodeFields } from "./encode.ts";
 import { AtollError, hasCode, unlessMissing } from "./errors.ts";
@@ -81,7 +82,8 @@ export class Collection<M extends object = Metadata> extends CollectionReader<M>
     const results: (WriteResult | FailedWrite)[] = [];
     let part = 0;
 
-    for await (const batch of split(encodeEntries(entries, namespace), batchSize, batchBytes)) {
+    const batches = split(encodeEntries(entries, namespace), batchSize, batchBytes);
+    for await (const batch of untilAborted(batches, options.signal)) {
       const items = batch.map((entry) => entry.json).join(",");
       const body = `{"mode":${JSON.stringify(mode)},"entries":[${items}]}`;
       const write = { ...request.write, part: part++ };

@@ -118,7 +118,7 @@ export interface BulkWriteOptions extends WriteOptions {
 }
 
 export interface UpsertOptions extends BulkWriteOptions {
-  /** The namespace of entries that have none. */
+  /** The namespace of all entries. An entry that names another one is an error. */
   namespace?: string;
   mode?: "upsert" | "insert_only" | "update_only";
   /** The maximum number of entries per request, up to 1,000. Defaults to 256. */

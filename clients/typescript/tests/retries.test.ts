@@ -217,6 +217,27 @@ test("a signal cancels a call before, during and between its attempts", async (c
   assert.equal(proxy.requests.length, 2);
 });
 
+test("an abort ends an upsert whose source stalls", async (context) => {
+  const proxy = await startProxy(context);
+  const reason = new Error("stop");
+  const controller = new AbortController();
+  async function* stalling() {
+    yield { key: "a", ...NO_VECTOR };
+    await new Promise(() => controller.abort(reason));
+  }
+
+  const options = { namespace: "ada", signal: controller.signal };
+  await assert.rejects(proxy.notes.upsert(stalling(), options), reason);
+});
+
+test("an upsert sends no entry of another namespace", async (context) => {
+  const proxy = await startProxy(context);
+  const entries = [{ namespace: "bob", key: "a", ...NO_VECTOR }];
+
+  await assert.rejects(proxy.notes.upsert(entries, { namespace: "ada" }), /another namespace/);
+  assert.equal(proxy.requests.length, 0);
+});
+
 test("a long-lived signal collects no listeners", async (context) => {
   const proxy = await startProxy(context);
   const { signal } = new AbortController();
