@@ -119,6 +119,7 @@ nav:
       - reference/configuration.md
       - reference/metrics.md
       - reference/findings.md
+      - reference/guarantees.md
       - reference/limits.md
       - reference/compatibility.md
       - reference/glossary.md
