@@ -152,3 +152,4 @@ nav:
       - development/code-map.md
       - development/testing.md
       - development/style.md
+      - development/releasing.md
