@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use cluster_tests::faults::injectors::network::{block_on, run_isolated};
-use cluster_tests::faults::{failover, moves, partitions};
+use cluster_tests::faults::{failover, moves, partitions, soak};
 use std::process::ExitCode;
 
 /// Injects faults into a local cluster under load, and checks the clients' history
@@ -14,6 +14,8 @@ enum Command {
     Failover(failover::Options),
     /// Drop packets on a seeded schedule, in a cluster of 2 groups that moves and splits shards (needs root)
     Partitions(partitions::Options),
+    /// Overlap jobs and faults in a large cluster with all features, and then restore it (needs root and pgBackRest)
+    Soak(soak::Options),
 }
 
 fn main() -> ExitCode {
@@ -23,11 +25,14 @@ fn main() -> ExitCode {
             eprintln!("the partition cases cannot run: {reason}");
             block_on(failover::run(&options))
         }),
-        Command::Partitions(options) => {
-            run_isolated(async || partitions::run(&options).await).unwrap_or_else(|reason| {
-                eprintln!("the suite cannot run: {reason}");
-                ExitCode::FAILURE
-            })
-        }
+        Command::Partitions(options) => require_isolation(async || partitions::run(&options).await),
+        Command::Soak(options) => require_isolation(async || soak::run(&options).await),
     }
+}
+
+fn require_isolation(suite: impl AsyncFnOnce() -> ExitCode + Send) -> ExitCode {
+    run_isolated(suite).unwrap_or_else(|reason| {
+        eprintln!("the suite cannot run: {reason}");
+        ExitCode::FAILURE
+    })
 }

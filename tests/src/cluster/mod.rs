@@ -74,6 +74,7 @@ pub struct Cluster {
     network_namespaces: BTreeMap<String, PathBuf>,
     /// The directory of another build, which the members use from their next start on.
     binaries: Option<PathBuf>,
+    api_key: Option<String>,
 }
 
 impl Cluster {
@@ -105,6 +106,7 @@ impl Cluster {
             keep_directory: false,
             network_namespaces: BTreeMap::new(),
             binaries: None,
+            api_key: None,
         };
         if cluster.options.encrypted {
             let (ca, cert_dir) = (TestCa::new("cluster"), cluster.cert_dir());
@@ -215,11 +217,21 @@ impl Cluster {
         self.client_at(&format!("{scheme}://127.0.0.1:{}", self.ports.first() + coordinator - 1))
     }
 
+    /// Makes the cluster's later clients send this key.
+    pub(crate) fn use_api_key(&mut self, key: String) {
+        self.api_key = Some(key);
+    }
+
     fn client_at(&self, base_url: &str) -> TestClient {
-        if self.options.encrypted {
+        let client = if self.options.encrypted {
             TestClient::with_tls(base_url, &self.cert_dir().join("ca.pem"), None)
         } else {
             TestClient::new(base_url)
+        };
+
+        match &self.api_key {
+            Some(key) => client.with_key(key),
+            None => client,
         }
     }
 

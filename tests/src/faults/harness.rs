@@ -1,5 +1,6 @@
 //! The cluster, client and clock that consecutive fault cases share.
 
+use crate::api::keys;
 use crate::cluster::logs::WORKER_LOSS_LOGS;
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::history::{Operation, OperationKind, ReadGuarantee, ReadOperation};
@@ -27,15 +28,22 @@ const EXPECTED_LOG_LINES: [&str; 6] = [
 pub(super) struct Harness {
     pub(super) cluster: Cluster,
     pub(super) client: FailoverClient,
-    epoch: Instant,
+    pub(super) epoch: Instant,
 }
 
 impl Harness {
     /// Starts a cluster with 3 coordinators and no result cache.
     pub(super) async fn start(options: ClusterOptions) -> Self {
         let cluster = Cluster::start(options.coordinators(COORDINATORS).without_cache()).await;
-        let client = FailoverClient::new((1..=COORDINATORS).map(|number| cluster.client_for(number)).collect());
+        let client = connect(&cluster);
         Self { cluster, client, epoch: Instant::now() }
+    }
+
+    /// Creates an admin key, which all clients of the harness and of the cluster then send.
+    pub(super) async fn require_api_keys(&mut self) {
+        let key = keys::create(&self.cluster.client(), "admin", &[]).await;
+        self.cluster.use_api_key(key);
+        self.client = connect(&self.cluster);
     }
 
     /// Returns the current time on the clock of all histories.
@@ -81,4 +89,8 @@ impl Harness {
     pub(super) async fn finish(self, expected_log_lines: &[&str]) {
         self.cluster.finish(&[expected_log_lines, &EXPECTED_LOG_LINES, &WORKER_LOSS_LOGS].concat()).await;
     }
+}
+
+fn connect(cluster: &Cluster) -> FailoverClient {
+    FailoverClient::new((1..=COORDINATORS).map(|number| cluster.client_for(number)).collect())
 }

@@ -5,7 +5,7 @@
 //! a cluster until one fails.
 //!
 //! [`moves`], [`failover`] and [`partitions`] define the cases and their expectations. They share the
-//! [`injectors`], the workload, the runner and the report.
+//! [`injectors`], the workload, the runner and the report. [`soak`] combines their faults on one cluster.
 
 pub mod failover;
 mod harness;
@@ -14,4 +14,5 @@ pub mod moves;
 pub mod partitions;
 mod report;
 mod runner;
+pub mod soak;
 mod summary;
