@@ -2,7 +2,8 @@
 
 Without them, most generated searches and filters would be rejected by validation and never
 executed. The hooks make each search set exactly one of its mutually exclusive fields, and give each
-filter condition one operator and a valid field. Everything else is left as generated.
+filter condition one operator and a valid field. No group gets standbys. Everything else is left as
+generated.
 """
 
 import zlib
@@ -31,6 +32,14 @@ def map_body(context, body):
         fix_group_by(body, "limit")
     fix_conditions(body)
     return body
+
+
+@schemathesis.hook
+def before_call(context, case, kwargs):
+    # No standby would start, so a later switchover of that group would return 503 by design.
+    is_resize = case.operation.label == "PATCH /v1/admin/groups/{group}" and isinstance(case.body, dict)
+    if is_resize and case.body.get("replicas") in (2, 3, 4, 5):
+        case.body["replicas"] = 1
 
 
 def keep_one(body, fields):

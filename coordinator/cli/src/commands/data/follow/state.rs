@@ -13,7 +13,8 @@ pub(super) struct State {
     pub(super) needs_copy: bool,
     /// The key of the last row that the pending copy has written. `None` at the table's start.
     pub(super) copied_to: Option<RowKey>,
-    /// Whether the follower has written entries that a late request could overwrite, and has not compared them again.
+    /// Whether the follower has written entries that a late request or another source could overwrite, and has
+    /// not compared them again.
     pub(super) has_unchecked_writes: bool,
 }
 

@@ -112,6 +112,11 @@ impl Target {
         }
     }
 
+    /// Returns true while [`Self::check_claims`] has entries left to check.
+    pub(super) fn has_unchecked_claims(&self) -> bool {
+        !self.claims().is_empty()
+    }
+
     /// Writes the valid `rows`, and deletes the entries of rejected rows and those of the `changed`
     /// names that no longer have a row. `rows` must include every existing row of `changed`.
     pub(super) async fn apply(&self, rows: Vec<SourceRow>, changed: &[RowName]) -> Result<Applied, FollowError> {

@@ -357,9 +357,9 @@ impl Session {
         self.save().await
     }
 
-    /// Saves whether the next process must compare all rows, because this one's list of rows is only in memory.
+    /// Saves whether the next process must compare all rows, because this one's lists are only in memory.
     async fn save_unchecked_writes(&mut self, follower: &Follower<'_>) -> Result<(), FollowError> {
-        let has_unchecked_writes = !follower.late_writes.is_empty();
+        let has_unchecked_writes = !follower.late_writes.is_empty() || self.target.has_unchecked_claims();
         if self.state.has_unchecked_writes == has_unchecked_writes {
             return Ok(());
         }
