@@ -12,11 +12,38 @@ use cluster_tests::workload::slow_import::SlowImport;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
 use http::Method;
 use serde_json::json;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const ENTRY_PATH: &str = "/v1/collections/memory_entries/namespaces/n/entries/k";
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn coordinator_that_requires_keys_keeps_the_last_one() {
+    let mut cluster = Cluster::start(ClusterOptions::new("last_key").workers(1).shards(1)).await;
+    let key = format!("atoll_{}_{}", "a".repeat(12), "b".repeat(64));
+    let key_file = cluster.scratch_dir().join("first.key");
+    std::fs::write(&key_file, &key).unwrap();
+    std::fs::set_permissions(&key_file, Permissions::from_mode(0o600)).unwrap();
+
+    cluster.kill(cluster.layout().coordinators[0].pid).await;
+    cluster.set_env("ATOLL__CLUSTER__FIRST_KEY_FILE", path_arg(&key_file));
+    cluster.start_member("coordinator-1");
+
+    let admin = cluster.client().with_key(&key);
+    poll::until("the first key to work", POLL_TIMEOUT, async || {
+        let response = admin.request(Method::GET, KEYS_PATH).try_send().await?;
+        if response.status == 200 { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+
+    admin.delete(&format!("{}?open=true", key_path(&key))).await.expect_problem(409, "key-in-use");
+    admin.get(KEYS_PATH).await.expect(200);
+
+    cluster.finish(&["the coordinator is unreachable", "not registered"]).await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn api_keys_are_enforced_throughout_their_life_cycle() {

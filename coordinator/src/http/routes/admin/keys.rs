@@ -98,8 +98,8 @@ fn created_response(new_key: &NewApiKey, key: &ApiKey) -> Response {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct RemoveKeyQuery {
-    /// Allow revoking the last key. A coordinator on loopback or with `server.insecure` then serves
-    /// requests without authentication, and any other coordinator rejects all requests.
+    /// Allow revoking the last key, which turns authentication off. A coordinator that requires keys
+    /// never revokes the last one.
     #[serde(default)]
     open: bool,
 }
@@ -133,7 +133,13 @@ pub(crate) async fn remove(
 
     // `caller.key` is `None` if the request was admitted while authentication was off.
     let caller_key = caller.key.ok_or(CommandRejection::KeyNotValid)?;
-    commit_command(&app, CatalogCommand::RemoveKey { caller: caller_key, id, open: query.open }, &options).await?;
+    if app.requires_api_keys && app.node.routing_table().catalog.keys.len() == 1 {
+        return Err(CommandRejection::LastAdminKey { id }.into());
+    }
+
+    // The catalog decides, because the local copy may be stale.
+    let open = query.open && !app.requires_api_keys;
+    commit_command(&app, CatalogCommand::RemoveKey { caller: caller_key, id, open }, &options).await?;
 
     tracing::info!(%id, "API key revoked");
     Ok(Json(key_list(&app)))
