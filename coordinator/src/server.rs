@@ -489,7 +489,8 @@ fn build_app(config: &Config, credentials: &Credentials, parts: BaseParts) -> Ap
 
     // Requests that wait for a group's new primary must not use up the whole concurrency limit.
     let (max_waiting_reads, max_waiting_writes) = max_waiting_requests(config.limits.concurrency);
-    let read_waiter = FailoverWaiter::new(routing_watch.clone(), workers.clone(), SharedQuota::new(max_waiting_reads));
+    let read_permits = SharedQuota::new(max_waiting_reads);
+    let read_waiter = FailoverWaiter::new(routing_watch.clone(), workers.clone(), read_permits, node.timing());
     let replicas =
         ReplicaRouter::new(routing_watch.clone(), workers.clone(), status_cache.clone(), read_waiter.clone());
 

@@ -3,7 +3,7 @@
 //! A group with standbys replaces a lost primary within seconds. Requests that need the primary
 //! wait until then: writes ([`atoll_core::routing::retry`] decides which), and reads that allow
 //! neither a standby nor a partial result. Waiting is bounded by the request's deadline, by
-//! [`FAILOVER_WAIT_TIMEOUT`] and by a limited number of permits.
+//! [`FailoverWaiter::timeout`] and by a limited number of permits.
 //!
 //! If a group stays unreachable for longer than the timeout, its requests fail fast until one
 //! succeeds, like a circuit breaker. They would otherwise occupy the slots of other requests.
@@ -12,7 +12,7 @@ use crate::routing::scope::{RoutingWatch, ShardTarget, read_with_retry};
 use atoll_core::routing::RoutingTable;
 use atoll_fairness::{QuotaPermit, SharedQuota};
 use atoll_postgres::pool::{ShardError, WorkerPools};
-use atoll_proto::internal::replication::GroupPhase;
+use atoll_proto::internal::replication::{FailoverTiming, GroupPhase};
 use atoll_proto::{Generation, GroupId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -21,8 +21,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// Maximum time that a request waits for a new primary. Its own deadline may expire first.
-pub const FAILOVER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The wait for a new primary with the default `failover.timeout_ms`. A lower setting does not shorten it,
+/// because a promotion takes just as long.
+const MIN_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before the same primary is retried. It may recover without any change to the routing
 /// table.
 const PRIMARY_RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -39,8 +40,10 @@ pub struct FailoverWaiter {
 }
 
 /// Tracks how long each group's primary has been failing.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct OutageTracker {
+    /// The longest time that a request waits for a new primary.
+    wait_timeout: Duration,
     /// Whether `failure_times` is non-empty. Lets successful requests skip the lock.
     has_outages: AtomicBool,
     /// The first and the latest failure, by group and generation. A group's generation increases
@@ -86,8 +89,18 @@ impl WaitPermit {
 impl FailoverWaiter {
     /// Creates a waiter. Each waiting request holds one of `permits`, and requests that get none
     /// fail immediately.
-    pub fn new(routing_watch: RoutingWatch, workers: Arc<WorkerPools>, permits: SharedQuota) -> Self {
-        Self { routing_watch, workers, permits, outages: Arc::default() }
+    pub fn new(
+        routing_watch: RoutingWatch,
+        workers: Arc<WorkerPools>,
+        permits: SharedQuota,
+        timing: FailoverTiming,
+    ) -> Self {
+        Self { routing_watch, workers, permits, outages: Arc::new(OutageTracker::new(timing)) }
+    }
+
+    /// Returns the longest time that a request waits for a new primary. Its own deadline may expire first.
+    pub fn timeout(&self) -> Duration {
+        self.outages.wait_timeout
     }
 
     /// Returns whether an operation that failed with `error` may succeed on a new primary, which
@@ -123,7 +136,7 @@ impl FailoverWaiter {
     /// Waits until the route changes or, if no failover is in progress, for one retry delay.
     /// Returns the target according to the latest routing table.
     ///
-    /// Returns `None` if no permit is available, the outage has exceeded [`FAILOVER_WAIT_TIMEOUT`],
+    /// Returns `None` if no permit is available, the outage has exceeded [`Self::timeout`],
     /// `until` has passed, or the table no longer exists.
     pub async fn wait_for_primary(
         &self,
@@ -133,7 +146,7 @@ impl FailoverWaiter {
     ) -> Option<ShardTarget> {
         let route = &target.route;
         let outage = self.outages.record_failure(route.group, route.group_generation, Instant::now());
-        if outage >= FAILOVER_WAIT_TIMEOUT || !permit.try_acquire(&self.permits) {
+        if outage >= self.timeout() || !permit.try_acquire(&self.permits) {
             return None;
         }
 
@@ -204,7 +217,7 @@ impl FailoverWaiter {
             && self.failover_may_help(&target, error)
         {
             let remaining = deadline.saturating_duration_since(now);
-            let until = (now + FAILOVER_WAIT_TIMEOUT).min(deadline - remaining / RESPONSE_RESERVE_DIVISOR);
+            let until = (now + self.timeout()).min(deadline - remaining / RESPONSE_RESERVE_DIVISOR);
             let Some(latest) = self.wait_for_primary(&target, until, permit).await else { break };
             (target, result) = read_with_retry(&self.routing_watch, &self.workers, &latest, deadline, &read).await;
         }
@@ -217,15 +230,20 @@ impl FailoverWaiter {
 }
 
 impl OutageTracker {
+    fn new(timing: FailoverTiming) -> Self {
+        let wait_timeout = timing.scale(MIN_WAIT_TIMEOUT).max(MIN_WAIT_TIMEOUT);
+        Self { wait_timeout, has_outages: AtomicBool::default(), failure_times: Mutex::default() }
+    }
+
     /// Records a failure at `now` and returns the outage's duration so far. A gap of
-    /// [`FAILOVER_WAIT_TIMEOUT`] between failures starts a new outage, because the primary may have
+    /// `wait_timeout` between failures starts a new outage, because the primary may have
     /// worked in between.
     fn record_failure(&self, group: GroupId, generation: Generation, now: Instant) -> Duration {
         let mut failure_times = self.failure_times.lock();
         self.has_outages.store(true, Ordering::Relaxed);
 
         let (first, last) = failure_times.entry((group, generation)).or_insert((now, now));
-        if now.saturating_duration_since(*last) >= FAILOVER_WAIT_TIMEOUT {
+        if now.saturating_duration_since(*last) >= self.wait_timeout {
             *first = now;
         }
         *last = now;
@@ -278,8 +296,14 @@ mod tests {
     }
 
     #[test]
+    fn wait_grows_with_the_failover_timeout_but_never_shrinks() {
+        let wait_seconds = |timeout_ms| OutageTracker::new(FailoverTiming { timeout_ms }).wait_timeout.as_secs();
+        assert_eq!([1_000, 3_000, 12_000].map(wait_seconds), [10, 10, 40]);
+    }
+
+    #[test]
     fn outage_lasts_from_first_failure_to_next_success() {
-        let outages = OutageTracker::default();
+        let outages = OutageTracker::new(FailoverTiming::DEFAULT);
         let start = Instant::now();
         let one = GroupId(1);
         let other = GroupId(2);

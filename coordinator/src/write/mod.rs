@@ -127,7 +127,7 @@ impl Writer {
         let routing_watch = node.watch_routing();
         let agents = AgentClient::new(node.client().clone());
         let wait_permits = SharedQuota::new(max_waiting);
-        let failover = FailoverWaiter::new(routing_watch.clone(), workers.clone(), wait_permits.clone());
+        let failover = FailoverWaiter::new(routing_watch.clone(), workers.clone(), wait_permits.clone(), node.timing());
 
         let capacity = CapacityChecker::start(agents.clone(), routing_watch.clone(), status_cache.clone());
         let references = ReferenceWriter::new(node, workers.clone(), status_cache.clone(), failover.clone());

@@ -8,7 +8,7 @@ use super::retry::{classify, into_fenced};
 use crate::agents::AgentStatusCache;
 use crate::consistency::FreshnessTracker;
 use crate::routing::error::RequestError;
-use crate::routing::failover_retry::{FAILOVER_WAIT_TIMEOUT, FailoverWaiter, no_primary_error};
+use crate::routing::failover_retry::{FailoverWaiter, no_primary_error};
 use crate::routing::scope::{CUTOVER_WAIT_TIMEOUT, CollectionScope, Relocation, RoutingWatch, ShardTarget};
 use crate::routing::shard_latency::ShardLatency;
 use crate::routing::worker_span;
@@ -122,7 +122,7 @@ impl ShardWriter {
 
         // Each limit starts with the first wait of its kind, because an attempt can take longer than the limit.
         let cutover_deadline = LazyLock::new(|| deadline.min(Instant::now() + CUTOVER_WAIT_TIMEOUT));
-        let failover_deadline = LazyLock::new(|| deadline.min(Instant::now() + FAILOVER_WAIT_TIMEOUT));
+        let failover_deadline = LazyLock::new(|| deadline.min(Instant::now() + self.failover.timeout()));
 
         // The target may be stale, because embedding text or waiting for the writer lock took time.
         let mut target = target.clone();
