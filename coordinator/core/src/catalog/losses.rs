@@ -73,7 +73,7 @@ impl Catalog {
     /// Returns whether [`CatalogCommand::RecordWal`](super::CatalogCommand::RecordWal) would change the
     /// catalog.
     pub fn needs_wal_report(&self, group: GroupId, report: &WalReport) -> bool {
-        if self.groups.get(&group).is_none_or(|group| group.replication.is_some()) {
+        if self.groups.get(&group).is_none_or(|group| group.replicas() > 1 || group.members.len() > 1) {
             return false;
         }
         let Some(history) = self.wal_histories.get(&group) else { return true };

@@ -66,6 +66,9 @@ impl Catalog {
 
     /// Adds a worker to a group. The leader adds it to the in-sync set later, once it has the data.
     pub(super) fn join_group(&mut self, version: u64, group: GroupId, worker: WorkerId) {
+        // From now on, only restore nonces detect a restored data directory.
+        self.wal_histories.remove(&group);
+
         let Some(group) = self.groups.get_mut(&group) else { return };
         group.members.push(worker);
 
@@ -130,9 +133,6 @@ impl Catalog {
         if !size.fits(&state.workers) || state.primary.worker != group.primary {
             return CommandOutcome::Rejected(CommandRejection::MembersChanged { group: group.name.to_string() });
         }
-
-        // From now on, restore nonces detect a restored data directory.
-        self.wal_histories.remove(&id);
 
         let decided_at = state.changed_at;
         self.groups.insert(id, Group { replication: Some(state), ..group.clone() });

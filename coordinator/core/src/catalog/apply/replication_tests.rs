@@ -13,7 +13,8 @@ use crate::routing::{RoutingTable, ShardRoute};
 use atoll_proto::api::admin::GroupState;
 use atoll_proto::api::moves::MovePhase;
 use atoll_proto::internal::replication::{Incarnation, RestoreNonce};
-use atoll_proto::{Generation, MoveId};
+use atoll_proto::internal::wal_report::{WalReading, WalReport};
+use atoll_proto::{Generation, Lsn, MoveId};
 use std::sync::Arc;
 
 const GROUP: GroupId = GroupId(2);
@@ -377,6 +378,29 @@ fn restore_nonces_leave_catalog_version_unchanged() {
     let command = CatalogCommand::ChangeGroup { id: GROUP, decided_at: replication(&catalog).changed_at, change };
     assert_eq!(catalog.apply(6, command), CommandOutcome::Done);
     assert_eq!((catalog.version, replication(&catalog).restore_nonces.len()), (CatalogVersion(5), 1));
+}
+
+#[test]
+fn wal_positions_are_recorded_while_a_replicated_group_has_one_worker() {
+    let mut catalog = Catalog::default();
+    catalog.apply(1, testing::init(4, 1));
+    register(&mut catalog, 2, member("w2", "g"));
+    let resize =
+        |replicas| CatalogCommand::ResizeGroup { id: GROUP, primary: replica(2), size: GroupSize::of(replicas) };
+    catalog.apply(3, resize(2));
+    catalog.apply(4, resize(1));
+    assert!(catalog.groups[&GROUP].replication.is_some());
+
+    let reading = WalReading { timeline: 1, lsn: Lsn(100), unix_ms: 1 };
+    let report = WalReport { first: reading, latest: reading };
+    catalog.apply(5, CatalogCommand::RecordWal { group: GROUP, report });
+    assert_eq!(catalog.wal_histories[&GROUP].latest, reading);
+
+    catalog.apply(6, resize(2));
+    apply_change(&mut catalog, 7, ReplicationChange::BeginResize);
+    register(&mut catalog, 8, member("w3", "g"));
+    catalog.apply(9, CatalogCommand::RecordWal { group: GROUP, report });
+    assert!(catalog.wal_histories.is_empty());
 }
 
 #[test]
