@@ -221,6 +221,15 @@ async fn keyword_scores_never_count_rows_that_were_deleted_without_a_tombstone()
     quantized::resume(cluster);
     fixture.assert_indexed(&["applied"]).await;
 
+    let builds = fixture.metrics().builds().await;
+    let bypass = format!(
+        "alter table {table} disable trigger atoll_deleted; delete from {table} where key = 't4'; \
+         alter table {table} enable trigger atoll_deleted"
+    );
+    fixture.sql(&bypass).await;
+    fixture.metrics().wait_for_build_after(builds).await;
+    fixture.assert_indexed(&["applied"]).await;
+
     fixture.finish(&[]).await;
 }
 

@@ -1,8 +1,13 @@
 -- Lists the tables of collections. The query reads only catalogs, so a locked table does not block it.
 select c.oid, n.nspname::text as schema, c.relname::text as name, d.description as comment,
        c.relpersistence = 'p' as is_logged, c.relfilenode as filenode,
-       -- Disabling and enabling the trigger changes its xmin.
-       (select t.xmin::text
+       -- Disabling and enabling a trigger changes its xmin. The inner query covers those that record deletes.
+       (select concat_ws(',', t.xmin, (
+                   select string_agg(other.xmin::text, ',' order by other.tgname)
+                     from pg_trigger other
+                    where other.tgrelid = c.oid
+                      and other.tgname in ('atoll_deleted', 'atoll_deleted_by_replication', 'atoll_key_changed',
+                                           'atoll_truncated')))
           from pg_trigger t
          where t.tgrelid = c.oid and t.tgname = 'atoll_written' and t.tgenabled = 'A'
            and (c.relpersistence = 'p' or not pg_is_in_recovery())
