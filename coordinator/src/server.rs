@@ -274,6 +274,7 @@ async fn serve_until(
         embedders: app.embedders.clone(),
     };
     let reembed_drivers = reembed::start(reembed_deps, is_maintainer.clone());
+    let copy_comparison = app.writer.references().start_copy_comparison(is_maintainer.clone());
     let copy_repair = app.writer.references().start_copy_repair(is_maintainer);
 
     tracing::info!(
@@ -292,7 +293,8 @@ async fn serve_until(
     let serving = http::serve(public, http::router(app), async { drop(stopped.await) }, timeouts);
     let (result, ()) = tokio::join!(shutdown, serving);
 
-    drop((reconciler, plan_runner, scheduler, move_drivers, failover_drivers, downtime_monitor, copy_repair));
+    drop((reconciler, plan_runner, scheduler, move_drivers, failover_drivers, downtime_monitor));
+    drop((copy_comparison, copy_repair));
     drop((catalog_monitor, liveness_task, reembed_drivers));
     pool_sync.abort();
     catch_up_task.abort();

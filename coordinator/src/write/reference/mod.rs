@@ -16,8 +16,9 @@
 //!
 //! Copies can differ without a stale mark if a crash or a cancellation interrupts steps 2 to 4, or if
 //! the outcome of step 2 is unknown. The client's retry propagates the rows again. Without a retry,
-//! the difference stays invisible to reads. A checksum comparison finds it before the oldest group is
-//! removed, unless that group is lost ([`ReferenceWriter::diverged_copies_on_removal`]).
+//! only SQL that reads a secondary copy sees the difference. Checksums are compared periodically
+//! ([`ReferenceWriter::start_copy_comparison`]), and before the oldest group is removed unless that group
+//! is lost ([`ReferenceWriter::diverged_copies_on_removal`]).
 //!
 //! The catalog's side of the protocol is in `coordinator/core/src/catalog/apply/reference_copies.rs`.
 

@@ -34,6 +34,10 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Checksums ignore rows that expire within this window, because each agent deletes expired rows on
 /// its own schedule.
 const EXPIRY_MARGIN_WINDOW: Duration = Duration::from_secs(60);
+/// The interval at which copies are compared, to find the differences that an interrupted write leaves.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(3_600);
+/// A concurrent write causes a brief difference, so a copy is marked only after this many mismatches.
+const MAX_MISMATCHES: u32 = 3;
 /// The number of row digests that are read from each copy per page.
 const PAGE_ROWS: usize = 100;
 /// Timeout for comparing a page, and for each wait for the writer lock.
@@ -62,6 +66,15 @@ impl ReferenceWriter {
         let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REPAIRS));
         let repair = move |copy| repair_with_retry(writer.clone(), permits.clone(), copy);
         LeaderTasks::start_in_role(self.node.clone(), is_maintainer, Catalog::stale_copies, repair)
+    }
+
+    /// Starts the tasks that compare each copy with the authoritative one, when this coordinator becomes the
+    /// maintainer and then periodically.
+    pub fn start_copy_comparison(&self, is_maintainer: watch::Receiver<bool>) -> LeaderTasks {
+        let writer = self.clone();
+        let permits = Arc::new(Semaphore::new(1));
+        let compare = move |copy| compare_periodically(writer.clone(), permits.clone(), copy);
+        LeaderTasks::start_in_role(self.node.clone(), is_maintainer, Catalog::secondary_copies, compare)
     }
 
     /// Returns the copies that would become authoritative if the group `removed` were removed, and
@@ -109,6 +122,29 @@ impl ReferenceWriter {
         let copy = scope.shard_target(&self.workers, copy);
 
         Some(CopyPair { scope, authoritative, copy })
+    }
+
+    /// Marks a copy as stale if it keeps differing from the authoritative one. It takes no lock, because
+    /// a needless mark only causes a needless repair.
+    async fn mark_if_diverged(&self, copy: CopyId) -> RepairResult<()> {
+        let (collection, group) = copy;
+
+        for _ in 0..MAX_MISMATCHES {
+            let catalog = self.routing_watch.borrow().catalog.clone();
+            if catalog.is_restoring() || catalog.is_copy_stale(collection, group) {
+                return Ok(());
+            }
+
+            let Some(pair) = self.resolve_pair(copy) else { return Ok(()) };
+            if pair.checksums_match(Instant::now() + PAGE_TIMEOUT).await? {
+                return Ok(());
+            }
+            sleep(MIN_RETRY_DELAY).await;
+        }
+
+        tracing::info!(%collection, %group, "a reference copy differs from the authoritative one");
+        self.stale_marker.mark(collection, BTreeSet::from([group]), Instant::now() + PROPOSAL_TIMEOUT).await?;
+        Ok(())
     }
 
     /// Repairs a copy page by page, then marks it as in sync.
@@ -195,6 +231,27 @@ async fn repair_with_retry(writer: ReferenceWriter, permits: Arc<Semaphore>, cop
             return;
         }
         sleep(backoff.next_delay()).await;
+    }
+}
+
+/// Compares a copy at each interval, until it no longer exists.
+async fn compare_periodically(writer: ReferenceWriter, permits: Arc<Semaphore>, copy: CopyId) {
+    let (collection, group) = copy;
+    let new_backoff = || Backoff::new(MIN_RETRY_DELAY, COMPARISON_INTERVAL);
+    let mut backoff = new_backoff();
+
+    while writer.node.routing_table().catalog.secondary_copies().contains(&copy) {
+        let permit = permits.acquire().await.expect("the semaphore is never closed");
+        let result = writer.mark_if_diverged(copy).await;
+        drop(permit);
+
+        if let Err(error) = result {
+            tracing::debug!(%collection, %group, error = error_chain(&*error), "failed to compare a reference copy");
+            sleep(backoff.next_delay()).await;
+        } else {
+            backoff = new_backoff();
+            sleep(COMPARISON_INTERVAL).await;
+        }
     }
 }
 

@@ -176,6 +176,25 @@ async fn copy_that_misses_a_write_without_a_leader_is_repaired() {
     cluster.finish(&[&outage_logs[..], &WORKER_LOSS_LOGS].concat()).await;
 }
 
+/// The manual change stands for a coordinator's crash between the writes of 2 copies.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copy_that_differs_without_a_mark_is_repaired() {
+    let mut cluster = Cluster::start(ClusterOptions::new("reference_unmarked").workers(2).shards(2)).await;
+    let client = cluster.client();
+    client.put("/v1/collections/countries", &json!({"dimensions": 2, "distribution": "reference"})).await.expect(201);
+    client.post(ENTRIES_PATH, &json!({"entries": [entry(0), entry(1)]})).await.expect(200);
+    let (authoritative, secondaries) = authoritative_and_secondaries(&cluster, &client).await;
+
+    cluster.kill(cluster.layout().coordinators[0].pid).await;
+    let delete = "delete from atoll_reference.countries where key = 'k0' returning key";
+    assert_eq!(sql::rows(&secondaries[0].dsn, delete).await.len(), 1);
+    cluster.start_member("coordinator-1");
+
+    wait_until_copies_match(&secondaries[0], &authoritative).await;
+    assert_copies(&cluster, 2, "an interrupted write").await;
+    cluster.finish(&["the coordinator is unreachable", "not registered"]).await;
+}
+
 /// Asserts that all copies are identical and have `rows` rows. Waits for any copy that was briefly
 /// slow to catch up. `after` names the preceding operation in failure messages.
 async fn assert_copies(cluster: &Cluster, rows: usize, after: &str) {

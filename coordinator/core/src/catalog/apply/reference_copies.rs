@@ -44,7 +44,7 @@ impl Catalog {
     }
 
     /// Returns the non-authoritative copies of all active reference collections.
-    fn secondary_copies(&self) -> Vec<(CollectionId, GroupId)> {
+    pub fn secondary_copies(&self) -> Vec<(CollectionId, GroupId)> {
         let active = self.collections.iter().filter(|(_, collection)| collection.state == CollectionState::Active);
         let reference = active.filter(|(_, collection)| collection.settings.distribution == Distribution::Reference);
         reference.flat_map(|(id, _)| self.groups.keys().skip(1).map(move |group| (*id, *group))).collect()
