@@ -72,6 +72,10 @@ pub(super) async fn run(
     }
     if logins.is_empty() {
         roles::set_ddl_trigger(session, false).await?;
+    } else if !roles::has_ddl_trigger(session).await? {
+        let problem = "SQL logins can block the server with DDL, because the event trigger atoll_sql_no_ddl is missing";
+        let remedy = "as a superuser, run the statements for external servers in docs/how-to/sql.md";
+        outcome.issue = Some(IssueKind::SqlAccess { problem: problem.to_owned(), remedy: remedy.to_owned() });
     }
 
     Ok(outcome)

@@ -2,6 +2,7 @@
 
 use super::{ACCESS_RETRY_LOG, Login, NO_TIMEOUTS, expect_termination, load, wait_for_no_sessions, wait_for_rows};
 use atoll_proto::api::sql::SQL_LOGINS_PATH;
+use cluster_tests::api::findings;
 use cluster_tests::cluster::external_postgres::ExternalPostgres;
 use cluster_tests::cluster::reshard::ReshardRequest;
 use cluster_tests::cluster::sql::SqlSession;
@@ -29,6 +30,7 @@ async fn login_reaches_an_external_server_and_is_watched_there() {
     .await;
     ReshardRequest::isolate("b:1").to("g2").run(&client).await;
     ada.wait_for_namespaces(&client, &["a:1", "b:1"]).await;
+    findings::wait_for(&client, "sql-access-incomplete", &["atoll_sql_no_ddl"]).await;
 
     // This server lets everybody create temporary objects and take advisory locks.
     let admin = server.dsn("atoll");

@@ -120,6 +120,13 @@ pub(in crate::schema::access) async fn set_ddl_trigger(session: &PgSession, is_n
     session.run(operation, statements).await
 }
 
+/// Returns true if the event trigger that rejects the logins' DDL is enabled.
+pub(in crate::schema::access) async fn has_ddl_trigger(session: &PgSession) -> Result<bool, PgError> {
+    let statement =
+        "select exists (select from pg_event_trigger where evtname = 'atoll_sql_no_ddl' and evtenabled in ('O', 'A'))";
+    Ok(session.query_one("look for the event trigger of the SQL logins", statement, &[]).await?.get(0))
+}
+
 /// Returns true if the server accepts `PREPARE TRANSACTION`, which needs no privilege.
 pub(in crate::schema::access) async fn allows_prepared_transactions(session: &PgSession) -> Result<bool, PgError> {
     let statement = "select current_setting('max_prepared_transactions')::int > 0";
