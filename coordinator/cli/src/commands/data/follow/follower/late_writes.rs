@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 
 /// Twice the deadline of a delete, and twice the time for which the coordinator retries an import.
 const LATE_WRITE_WINDOW: Duration = Duration::from_secs(60);
+/// Bounds the memory for remembered rows. With more rows, the whole table is compared instead.
+const MAX_ROWS: usize = 500_000;
 
 /// The work to repeat when the window ends.
 pub(super) struct LateWrites {
@@ -33,6 +35,11 @@ impl LateWrites {
         if now < self.window_end {
             self.rows.extend(rows.iter().cloned());
         }
+
+        if self.rows.len() > MAX_ROWS {
+            self.rows.clear();
+            self.record_unknown_rows();
+        }
     }
 
     /// Records that a sweep is about to delete entries.
@@ -42,7 +49,7 @@ impl LateWrites {
         }
     }
 
-    /// Records that an earlier process has lost its list of rows, so that any entry may be affected.
+    /// Records that the list of rows is lost, so that any entry may be affected.
     pub(super) fn record_unknown_rows(&mut self) {
         self.repair = Some(Repair::SweepAndCopy);
     }
@@ -79,6 +86,20 @@ mod tests {
 
     fn row(key: &str) -> Vec<RowName> {
         vec![RowName { key: vec![key.to_owned()], id: None }]
+    }
+
+    #[test]
+    fn too_many_rows_become_a_comparison_of_the_table() {
+        let start = Instant::now();
+        let end = start + LATE_WRITE_WINDOW;
+        let mut late_writes = LateWrites::new(start);
+
+        for key in 0..=MAX_ROWS {
+            late_writes.record_rows(&row(&key.to_string()), start);
+        }
+
+        assert_eq!(late_writes.due_rows(9, end), []);
+        assert_eq!(late_writes.due_repair(end), Some(Repair::SweepAndCopy));
     }
 
     #[test]

@@ -207,6 +207,7 @@ impl Session {
 
             if batch.pending_rows() >= CHUNK_ROWS {
                 self.apply_chunk(&mut batch, &position, follower).await?;
+                self.target.check_claims().await?;
                 self.report(follower).await?;
             }
         }
