@@ -110,7 +110,8 @@ pub struct HttpServerSettings {
     /// URL at which other coordinators and agents reach this coordinator. Defaults to
     /// `internal_listen` with `http://` or `https://`. Required if `internal_listen` is a wildcard
     /// address or has port 0. Both advertised URLs are recorded at the first start: to change them,
-    /// remove the coordinator and rejoin it with an empty `data_dir`.
+    /// remove the coordinator and rejoin it with an empty `data_dir`. A cluster's only coordinator just
+    /// needs a restart.
     #[serde(default)]
     pub internal_advertise: Option<String>,
     /// Allow listening on non-loopback addresses without TLS, and serving the API there without API
@@ -215,7 +216,8 @@ pub struct RequestLimits {
     pub body_bytes: usize,
     /// Maximum total memory of requests, in bytes: their parsed bodies, the rows that they fetch,
     /// and their unsent responses. One API key may use half of it. Further requests get status 429,
-    /// and a request that exceeds its key's share on its own gets 413 or 422.
+    /// and a request that exceeds its key's share on its own gets 413 or 422. The budget is at least
+    /// twice `body_bytes`.
     pub memory_bytes: usize,
     /// Default request deadline, in milliseconds.
     pub deadline_ms: u64,
@@ -225,12 +227,12 @@ pub struct RequestLimits {
     /// Maximum number of concurrent requests, which API keys share. Further requests get status
     /// 429. Administrators have a reserve on top.
     pub concurrency: usize,
-    /// Maximum number of concurrent imports and exports, which API keys share. Further ones get
-    /// status 429. Administrators have a reserve on top.
+    /// Maximum number of concurrent imports, exports, backups and restores, which API keys share.
+    /// Further ones get status 429. Administrators have a reserve on top.
     pub streams: usize,
     /// Maximum number of open connections to the public API, capped at half of the process's limit
-    /// on open files. A further connection displaces the oldest one of the API key that has the
-    /// most. Unauthenticated connections count as one key.
+    /// on open files. A further connection displaces one of the API key that has the most,
+    /// preferably the one that has been idle longest. Unauthenticated connections count as one key.
     pub connections: usize,
     /// Rate limit of each non-admin API key that has none of its own, in requests per second on
     /// this coordinator. 0 means unlimited.
@@ -270,7 +272,7 @@ impl FailoverSettings {
 #[serde(deny_unknown_fields, default)]
 pub struct MoveDriverSettings {
     /// Delay before a failed step of a move is retried, in milliseconds. A move fails after 60
-    /// consecutive failures.
+    /// consecutive failures, or after 5 minutes of them.
     pub retry_delay_ms: u64,
 }
 
