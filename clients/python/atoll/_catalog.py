@@ -35,10 +35,10 @@ class CatalogOperations:
     ) -> Operation[None]:
         check_names("create_collection", settings, CollectionSettings)
 
-        # The API's PUT would reset the omitted settings of an existing collection.
         existing = yield from self._find(name)
         if existing is None:
-            yield from self._change("PUT", name, {"dimensions": None, **settings})
+            existing = yield from self._create(name, settings)
+        if existing is None:
             return
         if not exist_ok:
             message = f"the collection {name} exists: pass exist_ok=True to use it"
@@ -49,8 +49,8 @@ class CatalogOperations:
                 message = f"the collection {name} has {setting}={current[setting]!r}, not {value!r}"
                 raise ConflictError(message, {"code": "collection-settings-conflict"})
         if existing.state == "creating":
-            # The PUT returns when the collection is usable.
-            yield from self._change("PUT", existing.name, current)
+            # An empty patch returns when the collection is usable.
+            yield from self._change("PATCH", existing.name, {})
 
     def update_collection(
         self, name: str, *, force: bool = False, **changes: Unpack[CollectionSettings]
@@ -60,7 +60,7 @@ class CatalogOperations:
         `force` allows another embedding model. The stored vectors are not computed again.
         """
         check_names("update_collection", changes, CollectionSettings)
-        return (yield from self._change("PATCH", name, changes, force))
+        return (yield from self._change("PATCH", name, changes, "?force=true" if force else ""))
 
     def delete_collection(self, name: str) -> Operation[None]:
         """Drops a collection with all its entries, if it exists."""
@@ -86,11 +86,25 @@ class CatalogOperations:
         )
         return None if body is None or body["state"] == "dropping" else decode_collection(body)
 
+    def _create(self, name: str, settings: CollectionSettings) -> Operation[CollectionInfo | None]:
+        """Creates a collection. If another client was first, returns that client's collection."""
+        try:
+            # A plain PUT would replace the other client's settings.
+            yield from self._change(
+                "PUT", name, {"dimensions": None, **settings}, "?create_only=true"
+            )
+        except ConflictError as error:
+            existing = (yield from self._find(name)) if error.code == "already-exists" else None
+            if existing is None:
+                raise
+            return existing
+        return None
+
     def _change(
-        self, method: str, name: str, settings: Mapping[str, Any], force: bool = False
+        self, method: str, name: str, settings: Mapping[str, Any], query: str = ""
     ) -> Operation[CollectionInfo]:
         body = _encode_settings(settings)
-        target = path("collections", name) + ("?force=true" if force else "")
+        target = path("collections", name) + query
         reply = yield from self.session.request(method, target, body, is_change=True)
         return decode_collection(reply)
 

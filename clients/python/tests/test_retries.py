@@ -111,6 +111,18 @@ def test_transient_entry_failures_are_retried(
     ]
 
 
+def test_collection_that_appears_meanwhile_keeps_its_settings(
+    connect: Connect, proxy: Proxy, collection_name: str
+) -> None:
+    client = connect(proxy.url)
+    client.create_collection(collection_name, dimensions=2, ttl_seconds=3600)
+
+    proxy.faults.append(reject(404, "collection-not-found"))
+    collection = client.create_collection(collection_name, dimensions=2, exist_ok=True)
+
+    assert collection.info().ttl_seconds == 3600
+
+
 def test_client_fails_over_from_a_dead_url(
     connect: Connect, atoll_url: str, dead_url: str, shared_collection: str, namespace: str
 ) -> None:

@@ -3,7 +3,7 @@
 import { query, segment } from "./arguments.ts";
 import { Collection } from "./collection.ts";
 import { encodeFields, invalid } from "./encode.ts";
-import { ConflictError, unlessMissing } from "./errors.ts";
+import { ConflictError, hasCode, unlessMissing } from "./errors.ts";
 import type {
   CallOptions,
   ClientOptions,
@@ -52,10 +52,9 @@ export class AtollClient {
   ): Promise<Collection<M>> {
     const settings = expandSettings(given);
 
-    // The API's PUT would reset the omitted settings of an existing collection.
-    const existing = await this.#find(name, signal);
+    const existing =
+      (await this.#find(name, signal)) ?? (await this.#create(name, settings, signal));
     if (!existing) {
-      await this.#change("PUT", collectionPath(name), signal, settings);
       return this.collection(name);
     }
 
@@ -123,6 +122,27 @@ export class AtollClient {
 
     const response = await this.#session.request<{ aliases: Alias[] }>(request);
     return response.aliases;
+  }
+
+  /** Creates a collection. If another client was first, returns that client's collection. */
+  async #create(
+    name: string,
+    settings: object,
+    signal: AbortSignal | undefined,
+  ): Promise<CollectionInfo | null> {
+    // A plain PUT would replace the other client's settings.
+    const path = collectionPath(name) + query({ create_only: true });
+
+    try {
+      await this.#change("PUT", path, signal, settings);
+      return null;
+    } catch (error) {
+      const existing = hasCode(error, "already-exists") ? await this.#find(name, signal) : null;
+      if (!existing) {
+        throw error;
+      }
+      return existing;
+    }
   }
 
   async #find(name: string, signal: AbortSignal | undefined): Promise<CollectionInfo | null> {
