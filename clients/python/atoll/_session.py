@@ -139,11 +139,11 @@ class Session:
             headers["Content-Type"] = "application/json"
         if write_key is not None:
             headers["Idempotency-Key"] = write_key if part is None else f"{write_key}:{part}"
+        is_write = is_change or write_key is not None
         may_be_applied = False
         batch: Any = None
 
         def final_error(error: AtollError) -> AtollError:
-            is_write = is_change or write_key is not None
             if not (is_write and may_be_applied) or error.code in _CONCLUSIVE_CODES:
                 return error
             unknown = OutcomeUnknownError(
@@ -166,8 +166,9 @@ class Session:
                 error.__cause__ = reply
                 may_be_applied |= not isinstance(reply, _UNSENT_ERRORS)
             else:
-                # A response that only echoes the token must not replace a concurrent write's token.
-                if reply.headers.get("X-Session-Token", token) != token:
+                # Only a write's new token may replace that of a write that finished meanwhile.
+                is_new = reply.headers.get("X-Session-Token", token) != token
+                if is_new and (is_write or self.token == token):
                     self.token = reply.headers["X-Session-Token"]
                 retry_after = _retry_after_seconds(reply)
                 document = _parse_object(reply)

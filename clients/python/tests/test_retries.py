@@ -180,6 +180,24 @@ def test_requests_carry_the_token_key_and_deadline(
     assert proxy.requests[-1].headers["Authorization"] == "Bearer atoll_secret"
 
 
+def test_read_keeps_the_token_of_a_concurrent_write(
+    connect: Connect, proxy: Proxy, shared_collection: str, namespace: str
+) -> None:
+    client = connect(proxy.url)
+    notes = client.collection(shared_collection)
+    notes.put(namespace, "n1", "tea", vector=[1, 0, 0])
+
+    def finish_write_first(response: httpx.Response) -> httpx.Response:
+        getattr(client, "_target", client).session_token = "of-the-write"
+        response.headers["X-Session-Token"] = "of-the-read"
+        return response
+
+    proxy.faults.append(finish_write_first)
+    notes.get(namespace, "n1")
+
+    assert client.session_token == "of-the-write"
+
+
 def test_key_file_takes_precedence_over_the_variable(
     connect: Connect, proxy: Proxy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
