@@ -53,8 +53,13 @@ function toEntry(row, defaultKey, mapping, collection) {
   if ('namespace' in row && 'key' in row) {
     for (const name of EXPORT_FIELDS) entry[name] = take(name);
   }
-  const nested = takeIf('metadata', isObject);
-  return { ...entry, metadata: { ...nested, ...Object.fromEntries([...rest].filter(([, value]) => value !== null)) } };
+  const nested = takeIf('metadata', isObject) ?? {};
+  const columns = [...rest].filter(([, value]) => value !== null);
+
+  const conflict = columns.find(([name, value]) => Object.hasOwn(nested, name) && asText(nested[name]) !== asText(value));
+  if (conflict) throw new Error(`the column ${conflict[0]} differs from the member of metadata with that name`);
+
+  return { ...entry, metadata: { ...nested, ...Object.fromEntries(columns) } };
 }
 
 /**
