@@ -382,7 +382,9 @@ fn apply_problem(error: &ApplyError) -> Problem {
     let code = match error {
         ApplyError::Stale { .. } | ApplyError::OutdatedCatalog(_) => ProblemCode::StalePlan,
         ApplyError::MembershipMismatch { .. } => ProblemCode::Forbidden,
-        ApplyError::NotReady { .. } | ApplyError::WrongDatabase { .. } => ProblemCode::ShardUnavailable,
+        ApplyError::NotRegistered | ApplyError::NotReady { .. } | ApplyError::WrongDatabase { .. } => {
+            ProblemCode::ShardUnavailable
+        }
         ApplyError::Postgres { source } => postgres_problem_code(source),
     };
     Problem::new(code, error_chain(error))

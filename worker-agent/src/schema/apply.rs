@@ -295,6 +295,10 @@ impl SchemaApplier {
             ApplyError::Stale { .. } | ApplyError::OutdatedCatalog(_) => {
                 tracing::debug!(catalog_version, error = message, "stale desired state ignored")
             }
+            // The leader's request has overtaken the response to the first registration.
+            ApplyError::NotRegistered => {
+                tracing::debug!(catalog_version, error = message, "desired state not applied yet");
+            }
             // The server is starting, recovering or waiting for standbys. The caller retries.
             ApplyError::NotReady { .. } => {
                 tracing::debug!(catalog_version, error = message, "desired state not applied yet");
@@ -544,9 +548,7 @@ impl SchemaApplier {
     }
 
     fn check_membership(&self, desired: &DesiredState) -> Result<(), ApplyError> {
-        let Some(membership) = self.worker.membership() else {
-            return Err(ApplyError::NotReady { reason: "the worker has not registered yet".to_owned() });
-        };
+        let membership = self.worker.membership().ok_or(ApplyError::NotRegistered)?;
 
         if membership.cluster_id != desired.cluster_id || membership.group != desired.group {
             return Err(ApplyError::MembershipMismatch {

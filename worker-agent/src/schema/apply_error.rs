@@ -28,6 +28,9 @@ pub enum ApplyError {
          shards, set `provisioned` to false in the identity file and restart the agent"
     )]
     WrongDatabase { database: String },
+    /// The agent has not received the response to its first registration.
+    #[error("the worker has not registered yet")]
+    NotRegistered,
     /// A temporary condition: for example, the server is down, is a standby, or failed validation.
     #[error("the server is not ready: {reason}")]
     NotReady { reason: String },

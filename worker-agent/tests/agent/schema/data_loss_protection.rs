@@ -23,6 +23,20 @@ fn desired_with_durability(version: u64, durability: Durability) -> DesiredState
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn desired_state_before_the_first_registration_is_rejected_without_an_apply_error() {
+    let fixture = WorkerFixture::new("early-desired").await;
+    fixture.coordinator.stop_responding();
+    let agent = fixture.start_agent();
+    fixture.wait_for_status(&agent, "a registration", |_| fixture.coordinator.registrations().pop()).await;
+
+    let (status, problem) = agent.put_desired(&desired_with_durability(2, Durability::Quorum)).await;
+
+    assert_eq!(status, 503, "{problem}");
+    assert_eq!(agent.status().await.unwrap().apply_error, None);
+    agent.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn wrong_database_is_not_provisioned_with_empty_shards() {
     let mut fixture = WorkerFixture::new("wrong-database").await;
     fixture.coordinator.set_desired(desired_with_durability(2, Durability::Quorum));

@@ -23,6 +23,7 @@ struct FakeCoordinatorState {
     is_primary: bool,
     desired: DesiredState,
     registrations: Vec<WorkerRegistration>,
+    is_unresponsive: bool,
 }
 
 impl FakeCoordinator {
@@ -36,6 +37,7 @@ impl FakeCoordinator {
             is_primary: true,
             desired,
             registrations: Vec::new(),
+            is_unresponsive: false,
         };
         let coordinator = Self { port, state: Arc::new(Mutex::new(state)) };
         let routes = Router::new().route(REGISTER_PATH, post(register)).with_state(coordinator.clone());
@@ -60,6 +62,11 @@ impl FakeCoordinator {
         state.desired.cluster_id = cluster_id.to_owned();
     }
 
+    /// Records later registrations without responding to them.
+    pub(crate) fn stop_responding(&self) {
+        self.state.lock().unwrap().is_unresponsive = true;
+    }
+
     /// Returns all registrations received so far, oldest first.
     pub(crate) fn registrations(&self) -> Vec<WorkerRegistration> {
         self.state.lock().unwrap().registrations.clone()
@@ -72,8 +79,12 @@ async fn register(
     Json(request): Json<WorkerRegistration>,
 ) -> Json<RegistrationResponse> {
     assert_eq!(headers["authorization"], format!("Bearer {SECRET}"));
-    let mut state = coordinator.state.lock().unwrap();
-    state.registrations.push(request);
+    coordinator.state.lock().unwrap().registrations.push(request);
+    if coordinator.state.lock().unwrap().is_unresponsive {
+        std::future::pending::<()>().await;
+    }
+
+    let state = coordinator.state.lock().unwrap();
     let (cluster_id, worker, desired) = (state.cluster_id.clone(), state.worker, state.desired.clone());
 
     let stanza = Stanza { cluster_id: cluster_id.clone(), group: GROUP, group_name: "g1".parse().unwrap() };
