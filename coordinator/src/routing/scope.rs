@@ -82,6 +82,8 @@ pub struct ShardTarget {
     pub table: ShardTable,
     /// The pool of the worker to query: the primary, or a standby for some reads.
     pub pool: Arc<WorkerPool>,
+    /// The catalog version that created or last changed the collection.
+    pub collection_version: CatalogVersion,
     /// The collection's name, which can differ from the table's.
     collection: CollectionName,
     /// Already applied to the settings of `table`. A retry at another location applies it again.
@@ -263,6 +265,7 @@ impl CollectionScope {
             route: route.clone(),
             table,
             pool: workers.pool(&route.primary),
+            collection_version: self.collection.changed_at,
             collection: self.name.clone(),
             requested_durability,
         }

@@ -84,7 +84,7 @@ pub async fn prepare_database(options: &ConnectOptions, password: &Secret) -> Re
 
 /// Creates the role that standbys use for streaming, base backups and `pg_rewind`. Also lets
 /// coordinators read `atoll.generation`, which records the generations (failover epochs) that the
-/// WAL has passed through.
+/// WAL has passed through, and the catalog version whose tables a standby has.
 pub(crate) async fn grant_replication_access(
     session: &PgSession,
     database: &str,
@@ -101,8 +101,11 @@ pub(crate) async fn grant_replication_access(
     // creates it and then calls this function again.
     if query_exists(session, ROLE_EXISTS_SQL, COORDINATOR_ROLE).await? {
         let role = escape_identifier(COORDINATOR_ROLE);
-        let statements = format!("grant usage on schema atoll to {role}; grant select on atoll.generation to {role}");
-        session.run("grant coordinators access to atoll.generation", &statements).await?;
+        let statements = format!(
+            "grant usage on schema atoll to {role}; grant select on atoll.generation to {role}; \
+             grant select (created_through) on atoll.applied to {role}"
+        );
+        session.run("grant coordinators access to the replay status", &statements).await?;
     }
     Ok(())
 }

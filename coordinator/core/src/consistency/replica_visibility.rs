@@ -20,6 +20,12 @@
 //! and the standby's own `atoll.generation` agree on the generation. Otherwise the read goes to the
 //! primary.
 //!
+//! # After a collection is recreated
+//!
+//! A recreated collection's tables have the names of the dropped ones, and a token has no position
+//! for a group that the session has not used since. A standby must therefore also have replayed the
+//! collection's last change, which the primary's agent records in `atoll.applied`.
+//!
 //! # Limits
 //!
 //! A standby exposes a write as soon as it replays it, which can be shortly before the primary
@@ -30,9 +36,13 @@
 use super::session::{GroupPosition, SessionToken};
 use atoll_proto::{CatalogVersion, Generation, GroupId, Lsn};
 
-/// The WAL position that a standby must have replayed to serve a session's read.
+/// The WAL that a standby must have replayed to serve a session's read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReplayRequirement(GroupPosition);
+pub struct ReplayRequirement {
+    position: GroupPosition,
+    /// The catalog version that created or last changed the collection.
+    collection_version: CatalogVersion,
+}
 
 /// A server's WAL positions just before and just after a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +55,9 @@ pub struct ReadWalSpan {
     pub after: Lsn,
     /// The newest generation in `atoll.generation` after the read. `None` if it was not queried.
     pub generation: Option<Generation>,
+    /// The collections of this catalog version had their tables before the read began. Zero if it was
+    /// not queried.
+    pub created_through: CatalogVersion,
 }
 
 /// The result of checking a standby's read against a [`ReplayRequirement`].
@@ -54,45 +67,46 @@ pub enum ReplayCheck {
     Satisfied,
     /// The standby has the right WAL history, but had not replayed far enough yet.
     Lagging,
-    /// The LSNs are not comparable: the server is not a standby, or its generation differs.
+    /// The LSNs are not comparable: the server is not a standby, its generation differs, or its table
+    /// may belong to a dropped collection.
     Incomparable,
 }
 
 impl ReplayRequirement {
     /// Returns the requirement for a standby of `group`, or `None` if only the primary may serve
-    /// the session. `generation` is the group's generation at `catalog_version`.
+    /// the session. `generation` is the group's generation at `catalog_version`, and
+    /// `collection_version` created or last changed the collection.
     pub fn for_session(
         token: &SessionToken,
         group: GroupId,
         generation: Generation,
         catalog_version: CatalogVersion,
+        collection_version: CatalogVersion,
     ) -> Option<Self> {
         if token.catalog_version() > catalog_version {
             // The token is newer than the routing snapshot, so its writes may be on other groups.
             return None;
         }
 
-        match token.position_of(group) {
-            None => Some(Self(GroupPosition { generation, lsn: Lsn(0) })),
-            Some(position) => {
-                (position.generation == generation && position.lsn != Lsn::UNKNOWN).then_some(Self(position))
-            }
-        }
+        let position = token.position_of(group).unwrap_or(GroupPosition { generation, lsn: Lsn(0) });
+        let is_comparable = position.generation == generation && position.lsn != Lsn::UNKNOWN;
+
+        is_comparable.then_some(Self { position, collection_version })
     }
 
     /// Returns the LSN up to which the standby must have replayed.
     pub fn lsn(&self) -> Lsn {
-        self.0.lsn
+        self.position.lsn
     }
 
     /// Checks whether a completed read met the requirement.
     pub fn check(&self, span: &ReadWalSpan) -> ReplayCheck {
-        let same_history = span.is_standby && span.generation == Some(self.0.generation);
-        if !same_history {
+        let same_history = span.is_standby && span.generation == Some(self.position.generation);
+        if !same_history || span.created_through < self.collection_version {
             return ReplayCheck::Incomparable;
         }
 
-        if span.before >= self.0.lsn { ReplayCheck::Satisfied } else { ReplayCheck::Lagging }
+        if span.before >= self.position.lsn { ReplayCheck::Satisfied } else { ReplayCheck::Lagging }
     }
 }
 
@@ -103,6 +117,7 @@ mod tests {
 
     const GROUP: GroupId = GroupId(1);
     const CATALOG_VERSION: CatalogVersion = CatalogVersion(9);
+    const COLLECTION_VERSION: CatalogVersion = CatalogVersion(5);
 
     fn token(generation: u64, lsn: u64) -> SessionToken {
         let mut token = SessionToken::default();
@@ -111,12 +126,14 @@ mod tests {
     }
 
     fn requirement(token: &SessionToken, generation: u64) -> Option<ReplayRequirement> {
-        ReplayRequirement::for_session(token, GROUP, Generation(generation), CATALOG_VERSION)
+        ReplayRequirement::for_session(token, GROUP, Generation(generation), CATALOG_VERSION, COLLECTION_VERSION)
     }
 
     fn standby(generation: u64, before: u64) -> ReadWalSpan {
         let (before, after) = (Lsn(before), Lsn(before + 50));
-        ReadWalSpan { is_standby: true, before, after, generation: Some(Generation(generation)) }
+        let generation = Some(Generation(generation));
+
+        ReadWalSpan { is_standby: true, before, after, generation, created_through: COLLECTION_VERSION }
     }
 
     #[test]
@@ -138,6 +155,14 @@ mod tests {
     }
 
     #[test]
+    fn standby_must_replay_the_creation_of_the_collection() {
+        let requirement = requirement(&SessionToken::default(), 3).unwrap();
+        let outdated = ReadWalSpan { created_through: CatalogVersion(4), ..standby(3, 500) };
+
+        assert_eq!(requirement.check(&outdated), ReplayCheck::Incomparable);
+    }
+
+    #[test]
     fn generation_mismatch_requires_the_primary() {
         assert_eq!(requirement(&token(2, 100), 3), None, "written before the failover");
         assert_eq!(requirement(&token(4, 100), 3), None, "the routing snapshot is stale");
@@ -150,7 +175,12 @@ mod tests {
     #[test]
     fn unknown_lsn_or_newer_catalog_requires_the_primary() {
         assert_eq!(requirement(&token(3, Lsn::UNKNOWN.0), 3), None);
-        assert_eq!(ReplayRequirement::for_session(&token(3, 100), GROUP, Generation(3), CatalogVersion(6)), None);
-        assert!(ReplayRequirement::for_session(&token(3, 100), GROUP, Generation(3), CatalogVersion(7)).is_some());
+
+        let token = token(3, 100);
+        let at = |version| {
+            ReplayRequirement::for_session(&token, GROUP, Generation(3), CatalogVersion(version), COLLECTION_VERSION)
+        };
+        assert_eq!(at(6), None);
+        assert!(at(7).is_some());
     }
 }

@@ -2,9 +2,9 @@
 //! saw. The *generation* is a counter in `atoll.generation` that increases when the group's primary
 //! changes.
 //!
-//! The order is: the LSN before, the read, the LSN after, and the generation. Each statement has
-//! its own snapshot. WAL never rewinds during a connection, so the generation that is read last is
-//! an upper bound for the earlier statements.
+//! The order is: the LSN and the applied catalog version before, the read, the LSN after, and the
+//! generation. Each statement has its own snapshot. WAL never rewinds during a connection, so the
+//! generation that is read last is an upper bound for the earlier statements.
 
 use crate::pool::lock_wait::TableAccess;
 use crate::pool::pipeline;
@@ -13,7 +13,7 @@ use crate::pool::session::{ReadSettings, WorkerSession};
 use crate::pool::{ReservedRows, ShardError, WorkerPool};
 use atoll_core::consistency::ReadWalSpan;
 use atoll_fairness::MemorySize;
-use atoll_proto::{Generation, Lsn};
+use atoll_proto::{CatalogVersion, Generation, Lsn};
 use futures::future::{OptionFuture, join};
 use tokio::time::Instant;
 use tokio_postgres::types::PgLsn;
@@ -21,6 +21,8 @@ use tokio_postgres::{Error, Row};
 
 const LSN_QUERY: &str = "select pg_is_in_recovery(), \
     case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_flush_lsn() end";
+const BEFORE_QUERY: &str = "select pg_is_in_recovery(), pg_last_wal_replay_lsn(), \
+    coalesce((select created_through from atoll.applied), 0)";
 const GENERATION_QUERY: &str = "select coalesce(max(generation), 1) from atoll.generation";
 
 /// The WAL positions to report with a read.
@@ -31,7 +33,7 @@ pub enum LsnTracking {
     Off,
     /// The LSN after the read. The caller already knows the generation, as it does for a primary.
     After,
-    /// The LSNs before and after the read, and the generation.
+    /// A standby's LSNs before and after the read, its applied catalog version, and the generation.
     BeforeAndAfter,
 }
 
@@ -94,10 +96,11 @@ async fn with_lsn_queries<T>(
 ) -> Result<ReadOutput<T>, Error> {
     let is_before_and_after = tracking == LsnTracking::BeforeAndAfter;
     let lsn_query = session.prepare_for_read(LSN_QUERY, settings).await?;
+    let before = if is_before_and_after { Some(session.prepare_for_read(BEFORE_QUERY, settings).await?) } else { None };
     let generation =
         if is_before_and_after { Some(session.prepare_for_read(GENERATION_QUERY, settings).await?) } else { None };
 
-    let before: OptionFuture<_> = is_before_and_after.then(|| session.query_one(&lsn_query, &[])).into();
+    let before: OptionFuture<_> = before.as_ref().map(|statement| session.query_one(statement, &[])).into();
     let after = session.query_one(&lsn_query, &[]);
     let generation: OptionFuture<_> = generation.as_ref().map(|statement| session.query_one(statement, &[])).into();
 
@@ -110,16 +113,16 @@ async fn with_lsn_queries<T>(
 
     let value = rows?;
     let (is_standby, after) = decode_lsn(&after?)?;
-    let before = match before {
-        Some(row) => decode_lsn(&row?)?.1,
-        None => Lsn(0),
+    let (before, created_through) = match before.transpose()? {
+        Some(row) => (decode_lsn(&row)?.1, CatalogVersion(row.try_get::<_, i64>(2)?.unsigned_abs())),
+        None => (Lsn(0), CatalogVersion(0)),
     };
     let generation = match generation {
         Some(row) => Some(Generation(row?.try_get::<_, i64>(0)?.unsigned_abs())),
         None => None,
     };
 
-    Ok(ReadOutput { value, wal_span: Some(ReadWalSpan { is_standby, before, after, generation }) })
+    Ok(ReadOutput { value, wal_span: Some(ReadWalSpan { is_standby, before, after, generation, created_through }) })
 }
 
 /// Returns the flush LSN of a primary, or the replay LSN of a standby.

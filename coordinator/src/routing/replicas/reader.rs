@@ -234,8 +234,13 @@ impl<'a> ReplicaReader<'a> {
         let route = &target.route;
         let catalog_version = self.catalog_version.max(self.session.catalog_version());
         let must_use_primary = preference == ReplicaPreference::Previous && target.is_primary();
-        let requirement =
-            ReplayRequirement::for_session(&self.session, route.group, route.group_generation, catalog_version);
+        let requirement = ReplayRequirement::for_session(
+            &self.session,
+            route.group,
+            route.group_generation,
+            catalog_version,
+            target.collection_version,
+        );
         let requirement = requirement.filter(|_| !must_use_primary);
 
         let primary = target.on_member(&self.router.workers, &route.primary);

@@ -104,6 +104,49 @@ async fn standbys_serve_consistent_searches_across_failover() {
     cluster.finish(&[&expected_logs[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn session_read_skips_a_standby_that_has_the_dropped_collection() {
+    let cluster = Cluster::start(ClusterOptions::new("standby_recreated").workers(3).replicas(3)).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    wait_until_healthy(&client).await;
+
+    let path = entry_path("c", "n", "k");
+    let token = Some(client.put(&path, &json!({"vector": [1, 1]})).await.expect(201).header(TOKEN_HEADER).to_owned());
+    let read = async |path: &str, body: Value| {
+        let request = client.request(Method::POST, path).header("X-Timeout-Ms", "30000").json(&body);
+        with_token(request, &token).send().await.expect(200).json()
+    };
+    let search = json!({"vector": [1, 0], "namespaces": ["n"], "consistency": "session", "explain": true});
+    let search_on_standby = async || {
+        poll::until("a standby to serve a session search", WAIT_TIMEOUT, async || {
+            let response = read(SEARCH_PATH, search.clone()).await;
+            if response["explain"]["shards"][0]["role"] == "standby" { Ok(response) } else { Err(response.to_string()) }
+        })
+        .await
+    };
+
+    let standby_dsns = standbys::owner_dsns(&cluster, &standbys::primary(&client, "g1").await);
+    assert_eq!(search_on_standby().await["hits"][0]["key"], "k");
+    for standby in &standby_dsns {
+        standbys::pause_replay(standby).await;
+    }
+
+    client.delete("/v1/collections/c").await.expect(200);
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+
+    let count = read("/v1/collections/c/entries/count", json!({"consistency": "session"})).await;
+    assert_eq!(count["count"], 0, "{count}");
+    assert_eq!(read(SEARCH_PATH, search.clone()).await["hits"], json!([]));
+
+    for standby in &standby_dsns {
+        sql::rows(standby, "select pg_wal_replay_resume()").await;
+    }
+    assert_eq!(search_on_standby().await["hits"], json!([]));
+
+    cluster.finish(&[]).await;
+}
+
 /// Checks that all members serve `eventual` searches, and that only the primary serves `primary`
 /// searches.
 async fn all_members_serve_eventual_searches(cluster: &Cluster, client: &TestClient) {
