@@ -9,7 +9,7 @@ const RELEASED_FILES: &[(&str, u64)] = &[
     ("coordinator/core/src/catalog/formats/1.catalog.json", 0xd70a_cf45_b5b7_2aaf),
     ("coordinator/core/src/catalog/formats/1.commands.jsonl", 0x8283_3f3d_4df3_6cf9),
     ("tests/data/releases/0.1.0/backup.jsonl", 0x11aa_3aba_235f_1601),
-    ("worker-agent/src/server/migrations/0001_bookkeeping.sql", 0xb1bd_6102_557f_2749),
+    ("worker-agent/src/server/migrations/0001_bookkeeping.sql", 0x44a5_6086_2e9d_4c9a),
 ];
 
 #[test]

@@ -8,7 +8,11 @@ select 'covered', '', array(
     select table_oid::oid
       from atoll.namespaces
      where collection = $1 and namespace is null
-       and trigger_xmin = (select xmin from pg_trigger where tgrelid = table_oid and tgname = 'atoll_inserted'))
+       and trigger_xmins = array(
+           select xmin from pg_trigger
+            where tgrelid = table_oid
+              and tgname in ('atoll_inserted', 'atoll_inserted_by_replication', 'atoll_namespace_changed')
+            order by tgname))
 union all
 (select 'name', namespace, array_agg(table_oid::oid)
    from atoll.namespaces

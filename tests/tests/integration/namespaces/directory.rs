@@ -16,7 +16,7 @@ use std::time::Duration;
 /// The agent maintains the directory once a minute.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(200);
 const UNCOVERED_TABLES: &str = "select count(*) from pg_trigger where tgname = 'atoll_inserted' and not exists (\
-    select from atoll.namespaces where table_oid = tgrelid and trigger_xmin = pg_trigger.xmin)";
+    select from atoll.namespaces where table_oid = tgrelid and trigger_xmins[1] = pg_trigger.xmin)";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prefix_finds_each_namespace_across_moves_and_resharding() {
@@ -48,6 +48,34 @@ async fn prefix_finds_each_namespace_across_moves_and_resharding() {
     for worker in &cluster.layout().workers {
         assert_eq!(sql::rows(&worker.owner_dsn(), UNCOVERED_TABLES).await, ["0"], "a copy is covered from its start");
     }
+    cluster.finish(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prefix_finds_a_namespace_that_was_added_while_its_trigger_was_disabled() {
+    let cluster = Cluster::start(ClusterOptions::new("directory_triggers").shards(4).without_cache()).await;
+    let client = cluster.client();
+    let dsn = cluster.layout().workers[0].owner_dsn();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+
+    // Each change has its own table, because a table stays uncovered for up to a minute.
+    let tables = sql::rows(&dsn, "select oid::regclass from pg_class where relname = 'c' order by oid").await;
+    let renaming = format!("{}; update {} set namespace = 't:0'", insert_sql(&tables[0], "x"), tables[0]);
+    let replication = format!("set local session_replication_role = replica; {}", insert_sql(&tables[1], "t:1"));
+    let changes =
+        [("atoll_namespace_changed", "always", renaming), ("atoll_inserted_by_replication", "replica", replication)];
+
+    let admin = SqlSession::open(&dsn).await;
+    let mut names = Vec::new();
+    for (table, (trigger, mode, change)) in tables.iter().zip(changes) {
+        let disable = format!("alter table {table} disable trigger {trigger}");
+        let enable = format!("alter table {table} enable {mode} trigger {trigger}");
+        admin.run(&format!("begin; {disable}; {change}; {enable}; commit")).await;
+
+        names.push(format!("t:{}", names.len()));
+        assert_finds(&client, &names).await;
+    }
+
     cluster.finish(&[]).await;
 }
 

@@ -202,7 +202,7 @@ create or replace trigger atoll_inserted_by_replication after insert on "s0003_g
 alter table "s0003_g2"."memories" enable replica trigger atoll_inserted_by_replication;
 create or replace trigger atoll_namespace_changed after update of namespace on "s0003_g2"."memories" for each row when (old.namespace <> new.namespace) execute function atoll.record_inserts();
 alter table "s0003_g2"."memories" enable always trigger atoll_namespace_changed;
-insert into atoll.namespaces select 'memories', null, tgrelid, xmin from pg_trigger where tgrelid = '"s0003_g2"."memories"'::regclass and tgname = 'atoll_inserted';
+insert into atoll.namespaces select 'memories', null, tgrelid, array_agg(xmin order by tgname) from pg_trigger where tgrelid = '"s0003_g2"."memories"'::regclass and tgname in ('atoll_inserted', 'atoll_inserted_by_replication', 'atoll_namespace_changed') group by tgrelid;
 create index "_memories_created" on "s0003_g2"."memories" (namespace, created_at, key);
 create index "_memories_updated" on "s0003_g2"."memories" (namespace, updated_at, key);
 create index "_memories_tags" on "s0003_g2"."memories" using gin (tags);

@@ -6,19 +6,22 @@ with recursive collections as (
 marks as (
     select mark.*
       from collections, lateral (
-          select collection, table_oid::oid, trigger_xmin
+          select collection, table_oid::oid, trigger_xmins
             from atoll.namespaces where collection = name and namespace is null offset 0) as mark),
 ours as (
-    select c.oid, n.nspname, c.relname, t.xmin as trigger_xmin
+    select c.oid, n.nspname, c.relname, array(
+               select xmin from pg_trigger
+                where tgrelid = c.oid
+                  and tgname in ('atoll_inserted', 'atoll_inserted_by_replication', 'atoll_namespace_changed')
+                order by tgname) as trigger_xmins
       from pg_description d
       join pg_class c on c.oid = d.objoid and c.relkind = 'r'
       join pg_namespace n on n.oid = c.relnamespace
-      left join pg_trigger t on t.tgrelid = c.oid and t.tgname = 'atoll_inserted'
      where d.classoid = 'pg_class'::regclass and d.objsubid = 0 and starts_with(d.description, $1))
 select coalesce(ours.oid, marks.table_oid)::bigint as oid,
        nspname::text as schema,
        coalesce(relname::text, marks.collection) as collection,
-       (marks.trigger_xmin = ours.trigger_xmin) is true as is_covered,
+       (marks.trigger_xmins = ours.trigger_xmins) is true as is_covered,
        coalesce(pg_stat_get_tuples_deleted(ours.oid), 0) as deleted_rows
   from ours
   full join marks on marks.table_oid = ours.oid and marks.collection = ours.relname::text

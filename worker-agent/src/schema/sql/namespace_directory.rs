@@ -32,12 +32,13 @@ pub struct DirectoryTable {
     pub deleted_rows: u64,
 }
 
-/// Returns the statement that marks a table as covered. Disabling or recreating its trigger
-/// `atoll_inserted` invalidates the mark.
+/// Returns the statement that marks a table as covered. Disabling or recreating a trigger that adds
+/// entries invalidates the mark.
 pub(super) fn mark_covered_sql(schema: &str, collection: &str) -> String {
     format!(
-        "insert into atoll.namespaces select {}, null, tgrelid, xmin from pg_trigger \
-         where tgrelid = {}::regclass and tgname = 'atoll_inserted';\n",
+        "insert into atoll.namespaces select {}, null, tgrelid, array_agg(xmin order by tgname) from pg_trigger \
+         where tgrelid = {}::regclass \
+         and tgname in ('atoll_inserted', 'atoll_inserted_by_replication', 'atoll_namespace_changed') group by tgrelid;\n",
         escape_literal(collection),
         escape_literal(&qualified(schema, collection))
     )

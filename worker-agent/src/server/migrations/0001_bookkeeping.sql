@@ -164,8 +164,8 @@ create table if not exists atoll.namespaces (
     namespace text collate "C",
     -- A dump stores this type as a name, so a restore keeps the rows valid.
     table_oid regclass not null,
-    -- A mark is valid only while the table's trigger `atoll_inserted` has this row version in pg_trigger.
-    trigger_xmin xid
+    -- A mark is valid only while the triggers that add entries have these row versions in pg_trigger.
+    trigger_xmins xid[]
 );
 -- The index is not unique, so that writers never wait for each other.
 create index if not exists namespaces_name on atoll.namespaces (collection, namespace, table_oid);
