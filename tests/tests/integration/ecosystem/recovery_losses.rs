@@ -34,7 +34,7 @@ async fn restore_reports_a_group_whose_archive_ended_early() {
     // This exceeds the archive timeout of 3 s and the allowed delay of 5 s.
     let later_unix_ms = Timestamp::now().as_millisecond() + 9_000;
     write_entries(&client, "c", 40..80, "partly lost").await;
-    wait_until_any_group_has_archived(&client, later_unix_ms).await;
+    wait_until_other_group_has_archived(&client, &lagging, later_unix_ms).await;
 
     cluster.destroy(&ARCHIVE_FAILURE_LOGS).await;
     set_writable(&wal_dir, true);
@@ -75,7 +75,7 @@ async fn source_keeps_a_shard_until_the_target_has_archived_it() {
     let split = moves::wait_until_finished(&client, split).await;
     assert!(split["error"].as_str().is_some_and(|error| error.contains("cannot archive the shard")), "{split}");
 
-    wait_until_any_group_has_archived(&client, Timestamp::now().as_millisecond()).await;
+    wait_until_other_group_has_archived(&client, target, Timestamp::now().as_millisecond()).await;
     cluster.destroy(&ARCHIVE_FAILURE_LOGS).await;
     set_writable(&wal_dir, true);
     cluster.restore("latest").await;
@@ -97,7 +97,9 @@ async fn failed_restore_to_latest_names_a_time_that_works() {
     let id = moves::start(&client, 0, target).await;
     reshard::wait_until_done(&client, id).await;
     moves::wait_for_cleanup(&cluster, &client).await;
-    wait_until_archived(&client).await;
+
+    // The source has no shard now, so the cluster's restorable range does not depend on its archive.
+    wait_until_other_group_has_archived(&client, target, Timestamp::now().as_millisecond() + 1).await;
     cluster.destroy(&[]).await;
     for file in list_dir(&wal_dir).iter().filter(|file| !files_before_move.contains(file)) {
         fs::remove_file(file).unwrap();
@@ -122,11 +124,12 @@ async fn start_with_entries(name: &'static str) -> Cluster {
     cluster
 }
 
-async fn wait_until_any_group_has_archived(client: &TestClient, unix_ms: i64) {
+/// Waits until the archive of the group other than `excluded` reaches a time.
+async fn wait_until_other_group_has_archived(client: &TestClient, excluded: &str, unix_ms: i64) {
     poll::until("a group to archive later WAL", TIMEOUT, async || {
         let overview = client.get("/v1/admin/archive").await.expect(200).json();
-        let groups = overview["groups"].as_array().unwrap();
-        if groups.iter().any(|group| group["status"]["archived_until_unix_ms"].as_i64() >= Some(unix_ms)) {
+        let other = overview["groups"].as_array().unwrap().iter().find(|group| group["group"] != excluded).unwrap();
+        if other["status"]["archived_until_unix_ms"].as_i64() >= Some(unix_ms) {
             return Ok(());
         }
         // Each poll runs pgBackRest.
