@@ -23,7 +23,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
 /// so that every later time is known to follow it.
 const END_ROUNDING_DELAY: Duration = Duration::from_secs(1);
 
-/// Never returns. Cancelling kills a running backup, which the next one resumes or replaces.
+/// Never returns. Cancelling kills a running backup, which the next one replaces.
 pub(super) async fn run(archiver: &Archiver, stanza: &Stanza, timeline: u32) {
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     let mut failures = FailureStreak::default();
@@ -53,10 +53,11 @@ pub(super) async fn run(archiver: &Archiver, stanza: &Stanza, timeline: u32) {
 
 /// Records the pending restore points, and takes a base backup if one is due or required.
 async fn update_repository(archiver: &Archiver, stanza: &Stanza, timeline: u32) -> Result<(), ArchiveError> {
-    let info = archiver.read_repository(stanza).await?;
-    // A failure to record must not prevent backups.
+    let mut info = archiver.read_repository(stanza).await?;
+    // A failure to delete or record must not prevent backups.
+    let deleted = delete_overtaken_backups(archiver, &mut info).await;
     let points_recorded = record_points(archiver, stanza, &info.listing.status.backups).await;
-    let recorded = points_recorded.and(record_damage(archiver, &info).await);
+    let recorded = deleted.and(points_recorded).and(record_damage(archiver, &info).await);
 
     // `info` lacks the new damage, so faulty storage gets only one replacement backup per check.
     let mut kind = due_backup(&info, timeline, jiff::Timestamp::now().as_second(), &archiver.section);
@@ -83,11 +84,35 @@ async fn update_repository(archiver: &Archiver, stanza: &Stanza, timeline: u32) 
         tracing::warn!(label = backup.label, "the base backup has pages with invalid checksums, so no backup expires");
     } else {
         archiver.pgbackrest.run(Some(stanza), &["expire"]).await?;
-        status = archiver.read_repository(stanza).await?.listing.status;
+        let mut info = archiver.read_repository(stanza).await?;
+        delete_overtaken_backups(archiver, &mut info).await?;
+        status = info.listing.status;
     }
 
     archiver.state.send_modify(|state| state.finish_backup(None));
     record_points(archiver, stanza, &status.backups).await
+}
+
+/// Deletes the backups that a former primary finished after a failover had damaged them, and updates `info`.
+/// The caller must reset `backup_running`.
+async fn delete_overtaken_backups(archiver: &Archiver, info: &mut StanzaInfo) -> Result<(), ArchiveError> {
+    let stanza = info.listing.stanza.clone();
+
+    for label in info.overtaken_backups() {
+        // This cancels a verification, which would report the deleted files.
+        archiver.state.send_modify(|state| {
+            state.backup_running = true;
+            state.is_verification_due = true;
+        });
+
+        archiver.pgbackrest.run(Some(&stanza), &["expire", &format!("--set={label}")]).await?;
+        tracing::warn!(label, "deleted an incomplete base backup that a former primary took during a failover");
+
+        *info = archiver.read_repository(&stanza).await?;
+        archiver.state.send_modify(|state| state.forget_lost_backup(&label));
+    }
+
+    Ok(())
 }
 
 /// Returns the backup that the schedule, a failover or missing files call for, if any.

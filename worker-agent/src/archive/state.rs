@@ -67,6 +67,10 @@ impl ArchiveState {
         self.listing = listing;
     }
 
+    pub(super) fn forget_lost_backup(&mut self, label: &str) {
+        self.lost_backups.remove(label);
+    }
+
     pub(super) fn require_backup(&mut self, kind: BackupKind) {
         self.required_backup = self.required_backup.max(Some(kind));
     }

@@ -3,14 +3,23 @@
 #![allow(clippy::unwrap_used)]
 
 use cluster_tests::api::findings;
+use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::recovery::{read_entries, wait_until_archived, write_entries};
-use cluster_tests::cluster::sql;
-use cluster_tests::support::processes::binary_path;
+use cluster_tests::cluster::standbys::PRIMARY_LOSS_LOGS;
+use cluster_tests::cluster::{sql, standbys};
+use cluster_tests::support::poll;
+use cluster_tests::support::processes::{self, binary_path};
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
+use rustix::process::Signal;
 use serde_json::json;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 use tokio::process::Command;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const MANIFEST_FILE: &str = "backup.manifest";
 
 #[tokio::test]
 #[ignore = "needs pgBackRest"]
@@ -81,6 +90,83 @@ async fn deleted_backup_leaves_the_range_and_is_replaced() {
     assert!(backups.len() == 1 && backups[0].full, "{backups:?}");
     // A deletion can coincide with the verification that follows a backup.
     cluster.finish(&["the archive failed its verification"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs pgBackRest"]
+async fn backup_that_a_replaced_primary_finishes_is_deleted() {
+    let options = ClusterOptions::new("recovery_overtaken").workers(3).replicas(3).shards(1).archived();
+    let mut cluster = Cluster::start(options.short_intervals()).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    standbys::wait_until_healthy(&client).await;
+    write_entries(&client, "c", 0..40, "archived").await;
+    let entries = read_entries(&client, "c").await;
+
+    let stanza = wait_until_archived(&client).await.groups.remove(0).status.unwrap().stanza.unwrap();
+    let stanza_dir = cluster.archive_dir().join("backup").join(stanza);
+    let primary = standbys::primary(&client, "g1").await;
+    let agent = cluster.layout().workers.into_iter().find(|worker| worker.name == primary).unwrap().agent_pid;
+
+    let (backup_dir, pgbackrest) = pause_a_full_backup(&client, &stanza_dir, agent).await;
+    processes::signal(agent, Signal::STOP);
+    poll::until("the new primary to delete the unfinished backup's files", TIMEOUT, async || {
+        if backup_dir.join("bundle/1").exists() { Err(String::new()) } else { Ok(()) }
+    })
+    .await;
+
+    processes::signal(pgbackrest, Signal::CONT);
+    processes::wait_for_exit(&[pgbackrest]).await;
+    assert!(backup_dir.join(MANIFEST_FILE).exists(), "the old primary's backup has failed");
+    processes::signal(agent, Signal::CONT);
+    standbys::wait_until_healthy(&client).await;
+
+    CommandLine::new(client.base_url()).run(&["backup", "base"]).await.expect(0);
+    findings::wait_for_none(&client).await;
+    assert!(!backup_dir.exists());
+
+    wait_until_archived(&client).await;
+    let archive_logs = ["deleted an incomplete base backup", "the archive failed its verification"];
+    cluster.destroy(&[&archive_logs[..], &PRIMARY_LOSS_LOGS, &WORKER_LOSS_LOGS].concat()).await;
+    cluster.restore("latest").await;
+    assert_eq!(read_entries(&client, "c").await, entries);
+    cluster.finish(&[]).await;
+}
+
+/// Starts backups until one is paused between its first bundle and its manifest. Returns its directory and
+/// the ID of its pgBackRest process.
+async fn pause_a_full_backup(client: &TestClient, stanza_dir: &Path, agent: u32) -> (PathBuf, u32) {
+    let list = || fs::read_dir(stanza_dir).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
+    let is_backup = |pid: &u32| {
+        let arguments = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        arguments.contains("\0backup\0")
+    };
+
+    poll::until("a backup to be paused", TIMEOUT, async || {
+        wait_until_archived(client).await;
+        let earlier = list();
+        client.post("/v1/admin/archive/backups", &json!({"full": true})).await.expect(200);
+
+        // A backup of this size takes less than a second, so the loop does not sleep.
+        let deadline = Instant::now() + TIMEOUT;
+        let directory = loop {
+            assert!(Instant::now() < deadline, "no backup has started");
+            if let Some(new) = list().into_iter().find(|path| !earlier.contains(path) && path.join("bundle/1").exists())
+            {
+                break new;
+            }
+        };
+
+        let pgbackrest = processes::tree(agent).into_iter().find(is_backup).ok_or("the backup has ended")?;
+        processes::signal(pgbackrest, Signal::STOP);
+        if directory.join(MANIFEST_FILE).exists() {
+            processes::signal(pgbackrest, Signal::CONT);
+            return Err("the backup is complete".to_owned());
+        }
+
+        Ok((directory, pgbackrest))
+    })
+    .await
 }
 
 async fn backup_labels(client: &TestClient) -> Vec<String> {

@@ -23,6 +23,8 @@ pub(super) fn render(section: &ArchiveSection, directory: &Path) -> Result<Strin
     set("repo1-block", "y");
     set("compress-type", "zst");
     set("start-fast", "y");
+    // A former primary may still be writing the backup that a new one would resume.
+    set("resume", "n");
 
     set("lock-path", &directory.join("lock").to_string_lossy());
     set("spool-path", &directory.join("spool").to_string_lossy());

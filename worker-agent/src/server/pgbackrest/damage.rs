@@ -79,7 +79,8 @@ mod tests {
         let backups =
             [("F", vec![], 2, "I"), ("I", vec!["F"], 4, damaged)].map(|(label, reference, number, damaged)| {
                 json!({
-                    "label": label, "type": "full", "reference": reference, "timestamp": {"stop": number},
+                    "label": label, "type": "full", "reference": reference,
+                    "timestamp": {"start": number, "stop": number},
                     "archive": {"start": segment(number), "stop": segment(number)},
                     "info": {"repository": {"delta": 1}}, "annotation": {DAMAGE_ANNOTATION: damaged},
                 })

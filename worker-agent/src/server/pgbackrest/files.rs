@@ -118,7 +118,7 @@ mod tests {
     fn check_without(deleted: &str) -> StanzaInfo {
         let backup = |label: &str, reference: Value, number: u64| {
             json!({
-                "label": label, "type": "full", "reference": reference, "timestamp": {"stop": number},
+                "label": label, "type": "full", "reference": reference, "timestamp": {"start": number, "stop": number},
                 "archive": {"start": segment(number), "stop": segment(number)},
                 "info": {"repository": {"delta": 100}}, "annotation": {format!("atoll-point-{number}-p"): "y"},
             })

@@ -20,6 +20,8 @@ pub(super) struct BackupExtent {
     pub(super) bytes: u64,
     /// The labels of the backups that have its other files.
     pub(super) references: Vec<String>,
+    pub(super) started_unix_s: i64,
+    pub(super) finished_unix_s: i64,
     /// The names of the WAL segments in which the backup began and ended.
     pub(super) first_segment: String,
     pub(super) last_segment: String,
@@ -94,7 +96,7 @@ struct BackupJson {
     label: String,
     #[serde(rename = "type")]
     kind: String,
-    timestamp: StopJson<i64>,
+    timestamp: TimeRangeJson,
     archive: SegmentRangeJson,
     /// The earlier backups that have some of this backup's files.
     reference: Option<Vec<String>>,
@@ -111,8 +113,9 @@ struct SegmentRangeJson {
 }
 
 #[derive(Deserialize)]
-struct StopJson<T> {
-    stop: T,
+struct TimeRangeJson {
+    start: i64,
+    stop: i64,
 }
 
 #[derive(Deserialize)]
@@ -197,6 +200,8 @@ fn backup_extent(backup: &BackupJson) -> BackupExtent {
         label: backup.label.clone(),
         bytes: backup.info.repository.delta,
         references: backup.reference.clone().unwrap_or_default(),
+        started_unix_s: backup.timestamp.start,
+        finished_unix_s: backup.timestamp.stop,
         first_segment: backup.archive.start.clone().unwrap_or_default(),
         last_segment: backup.archive.stop.clone().unwrap_or_default(),
         restore_points: points.collect(),

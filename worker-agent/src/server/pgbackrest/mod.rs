@@ -8,6 +8,7 @@ mod damage;
 mod error;
 mod files;
 mod info;
+mod overlap;
 mod verify;
 
 pub use damage::DamageRecord;

@@ -123,7 +123,7 @@ mod tests {
     fn parse_output(log: &str, status: &str, report: &str) -> Result<Option<DamagedFiles>, PgBackRestError> {
         let backups = [(OLD, 2), (NEW, 8)].map(|(label, number)| {
             let segment = format!("00000001{number:016X}");
-            json!({"label": label, "type": "full", "timestamp": {"stop": number},
+            json!({"label": label, "type": "full", "timestamp": {"start": number, "stop": number},
                    "archive": {"start": segment, "stop": segment}, "info": {"repository": {"delta": 1}}})
         });
         let info = info::parse(&json!([{"name": "ab-1-g", "backup": backups}]).to_string()).unwrap().remove(0);
