@@ -10,7 +10,7 @@ use crate::postgres::wal_segment::WalSegment;
 use crate::server::pgbackrest::{RESTORE_POINT_ANNOTATION_PREFIX, StanzaInfo};
 use atoll_common::backoff::Backoff;
 use atoll_common::{FailureStreak, log_failure};
-use atoll_proto::api::archive::{BaseBackup, RestorePointId};
+use atoll_proto::api::archive::{ArchiveStatus, BaseBackup, RestorePointId};
 use atoll_proto::error_chain;
 use atoll_proto::internal::archive::Stanza;
 use std::time::Duration;
@@ -22,6 +22,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
 /// pgBackRest rounds a backup's end down to a second. A backup is reported only after this delay,
 /// so that every later time is known to follow it.
 const END_ROUNDING_DELAY: Duration = Duration::from_secs(1);
+/// `expire --set` also applies the retention policy, which could leave only a backup with corrupt pages.
+const RETAIN_ALL_OPTION: &str = "--repo1-retention-full=9999999";
 
 /// Never returns. Cancelling kills a running backup, which the next one replaces.
 pub(super) async fn run(archiver: &Archiver, stanza: &Stanza, timeline: u32) {
@@ -68,16 +70,13 @@ async fn update_repository(archiver: &Archiver, stanza: &Stanza, timeline: u32) 
     let Some(kind) = kind else { return recorded };
 
     let gap_marks = archiver.state.borrow().gap_marks;
-    if let Err(error) = take_backup(archiver, stanza, kind).await {
-        archiver.state.send_modify(|state| state.require_backup(kind));
-        return Err(error);
-    }
+    let backup = take_complete_backup(archiver, &info, kind).await;
+    let mut status = backup.inspect_err(|_| archiver.state.send_modify(|state| state.require_backup(kind)))?;
     gap::close(archiver, gap_marks)?;
 
     // The backup is restorable only once a later commit is archived.
     archiver.heartbeat_requested.notify_one();
 
-    let mut status = archiver.read_repository(stanza).await?.listing.status;
     tracing::info!(label = status.backups.last().map(|backup| backup.label.as_str()), "base backup finished");
 
     if let Some(backup) = status.corrupt_backup() {
@@ -96,23 +95,31 @@ async fn update_repository(archiver: &Archiver, stanza: &Stanza, timeline: u32) 
 /// Deletes the backups that a former primary finished after a failover had damaged them, and updates `info`.
 /// The caller must reset `backup_running`.
 async fn delete_overtaken_backups(archiver: &Archiver, info: &mut StanzaInfo) -> Result<(), ArchiveError> {
-    let stanza = info.listing.stanza.clone();
-
     for label in info.overtaken_backups() {
-        // This cancels a verification, which would report the deleted files.
-        archiver.state.send_modify(|state| {
-            state.backup_running = true;
-            state.is_verification_due = true;
-        });
-
-        archiver.pgbackrest.run(Some(&stanza), &["expire", &format!("--set={label}")]).await?;
-        tracing::warn!(label, "deleted an incomplete base backup that a former primary took during a failover");
-
-        *info = archiver.read_repository(&stanza).await?;
-        archiver.state.send_modify(|state| state.forget_lost_backup(&label));
+        *info = delete_incomplete_backup(archiver, &info.listing.stanza, &label).await?;
     }
 
     Ok(())
+}
+
+/// Returns the stanza's remaining contents. The caller must reset `backup_running`.
+async fn delete_incomplete_backup(
+    archiver: &Archiver,
+    stanza: &Stanza,
+    label: &str,
+) -> Result<StanzaInfo, ArchiveError> {
+    // This cancels a verification, which would report the deleted files.
+    archiver.state.send_modify(|state| {
+        state.backup_running = true;
+        state.is_verification_due = true;
+    });
+
+    archiver.pgbackrest.run(Some(stanza), &["expire", &format!("--set={label}"), RETAIN_ALL_OPTION]).await?;
+    tracing::warn!(label, "deleted an incomplete base backup");
+
+    let info = archiver.read_repository(stanza).await?;
+    archiver.state.send_modify(|state| state.forget_lost_backup(label));
+    Ok(info)
 }
 
 /// Returns the backup that the schedule, a failover or missing files call for, if any.
@@ -132,6 +139,25 @@ fn due_backup(info: &StanzaInfo, timeline: u32, now_unix_s: i64, section: &Archi
         && !info.needs_replacement_backup()
         && backups.last().is_some_and(|backup| is_recent(backup, section.backup_interval()));
     (!is_current).then_some(BackupKind::Incremental)
+}
+
+/// Takes a backup, and returns the repository's new status. `earlier` must precede the backup.
+///
+/// pgBackRest reports success even if a former primary has deleted the backup's files meanwhile. Such a
+/// backup is deleted, and counts as failed.
+async fn take_complete_backup(
+    archiver: &Archiver,
+    earlier: &StanzaInfo,
+    kind: BackupKind,
+) -> Result<ArchiveStatus, ArchiveError> {
+    let stanza = &earlier.listing.stanza;
+    take_backup(archiver, stanza, kind).await?;
+
+    let info = archiver.read_repository(stanza).await?;
+    let Some(label) = info.new_incomplete_backup(earlier) else { return Ok(info.listing.status) };
+
+    delete_incomplete_backup(archiver, stanza, label).await?;
+    Err(ArchiveError::IncompleteBackup { label: label.to_owned() })
 }
 
 async fn take_backup(archiver: &Archiver, stanza: &Stanza, kind: BackupKind) -> Result<(), ArchiveError> {

@@ -46,6 +46,8 @@ pub enum ArchiveError {
     PushFailed { file: String, message: String },
     #[error("archiving {file} has not finished for {minutes} minutes: check that the repository responds")]
     Stalled { file: String, minutes: u64 },
+    #[error("base backup {label} lost files while it ran: if this recurs, check what deletes files in the repository")]
+    IncompleteBackup { label: String },
     #[error("writes were not blocked without interruption, or the shards changed meanwhile: retry")]
     BlockInterrupted,
     #[error("the server has restarted or failed over since the restore point was created: create another")]
@@ -74,6 +76,7 @@ impl ArchiveError {
             | Self::Overridden { .. }
             | Self::PushFailed { .. }
             | Self::Stalled { .. }
+            | Self::IncompleteBackup { .. }
             | Self::BlockInterrupted
             | Self::UnknownPoint
             | Self::NoBaseBackup

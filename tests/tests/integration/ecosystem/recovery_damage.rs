@@ -133,6 +133,41 @@ async fn backup_that_a_replaced_primary_finishes_is_deleted() {
     cluster.finish(&[]).await;
 }
 
+#[tokio::test]
+#[ignore = "needs pgBackRest"]
+async fn backup_that_loses_files_while_it_runs_is_deleted_and_repeated() {
+    let options = ClusterOptions::new("recovery_incomplete").workers(1).shards(1).archived();
+    let mut cluster = Cluster::start(options.short_intervals()).await;
+    let client = cluster.client();
+    client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
+    write_entries(&client, "c", 0..40, "archived").await;
+    let entries = read_entries(&client, "c").await;
+
+    let stanza = wait_until_archived(&client).await.groups.remove(0).status.unwrap().stanza.unwrap();
+    let stanza_dir = cluster.archive_dir().join("backup").join(stanza);
+    let agent = cluster.layout().workers.remove(0).agent_pid;
+
+    // A former primary's expiry deletes the files of an unfinished backup.
+    let (backup_dir, pgbackrest) = pause_a_full_backup(&client, &stanza_dir, agent).await;
+    fs::remove_file(backup_dir.join("bundle/1")).unwrap();
+    processes::signal(pgbackrest, Signal::CONT);
+
+    let label = backup_dir.file_name().unwrap().to_str().unwrap();
+    poll::until("a later backup", TIMEOUT, async || {
+        let labels = backup_labels(&client).await;
+        if labels.iter().any(|other| other.as_str() > label) { Ok(()) } else { Err(format!("{labels:?}")) }
+    })
+    .await;
+    assert!(!backup_dir.exists());
+    findings::wait_for_none(&client).await;
+
+    wait_until_archived(&client).await;
+    cluster.destroy(&["deleted an incomplete base backup", "lost files while it ran"]).await;
+    cluster.restore("latest").await;
+    assert_eq!(read_entries(&client, "c").await, entries);
+    cluster.finish(&[]).await;
+}
+
 /// Starts backups until one is paused between its first bundle and its manifest. Returns its directory and
 /// the ID of its pgBackRest process.
 async fn pause_a_full_backup(client: &TestClient, stanza_dir: &Path, agent: u32) -> (PathBuf, u32) {

@@ -2,7 +2,8 @@
 //!
 //! pgBackRest's locks are local to a machine, and each backup first deletes an unfinished predecessor. If
 //! an agent stalls and is replaced, its backup keeps running. The new primary's backup then deletes the
-//! files so far, and pgBackRest still records the old backup as complete.
+//! files so far, and pgBackRest still records the old backup as complete. When the stalled agent resumes, its
+//! expiry or its next backup can likewise delete the files of the new primary's backup.
 
 use super::StanzaInfo;
 use super::info::BackupExtent;
@@ -17,6 +18,15 @@ impl StanzaInfo {
     pub fn overtaken_backups(&self) -> Vec<String> {
         let overtaken = self.extents.iter().filter(|backup| self.is_overtaken(backup));
         overtaken.map(|backup| backup.label.clone()).collect()
+    }
+
+    /// Returns the newest backup's label if it lacks files and `earlier` does not have it yet. The files must
+    /// have been listed.
+    pub fn new_incomplete_backup(&self, earlier: &Self) -> Option<&str> {
+        let label = &self.extents.last()?.label;
+        let is_new = earlier.extents.iter().all(|backup| backup.label != *label);
+
+        (is_new && self.listing.status.lost_backups.contains(label)).then_some(label)
     }
 
     fn is_overtaken(&self, backup: &BackupExtent) -> bool {
@@ -77,6 +87,18 @@ mod tests {
 
         info.damage = DamageRecord::new(["old", "new"].into_iter());
         assert_eq!(info.overtaken_backups(), ["old"]);
+    }
+
+    #[test]
+    fn backup_is_newly_incomplete_only_if_its_first_listing_lacks_files() {
+        let mut earlier = overlapping();
+        earlier.extents.pop();
+        let mut info = overlapping();
+        assert_eq!(info.new_incomplete_backup(&earlier), None);
+
+        info.listing.status.lost_backups.push("new".to_owned());
+        assert_eq!(info.new_incomplete_backup(&earlier), Some("new"));
+        assert_eq!(info.new_incomplete_backup(&overlapping()), None);
     }
 
     #[test]
