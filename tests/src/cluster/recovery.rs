@@ -18,6 +18,8 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(240);
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of namespaces that [`write_entries`] uses. Enough to reach every shard of a small cluster.
 const NAMESPACES: u64 = 16;
+/// The programs that write to a cluster's directory. pgBackRest outlives an agent that was killed.
+const WRITING_PROGRAMS: [&str; 4] = ["atoll", "atoll-agent", "postgres", "pgbackrest"];
 
 impl Cluster {
     /// Returns the pgBackRest repository of an archived cluster.
@@ -30,11 +32,21 @@ impl Cluster {
     pub async fn destroy(&mut self, allowed: &[&str]) {
         let unexpected = logs::unexpected_lines(&self.dev_dir().join("logs"), allowed);
         assert!(unexpected.is_empty(), "unexpected log lines (full logs in {}): {unexpected:#?}", self.root.display());
-        let pids: Vec<u32> = self.running_processes().into_iter().flat_map(processes::kill_tree).collect();
+
+        // A process can finish a fork while it is being killed, so the search repeats.
+        loop {
+            let survivors = processes::find_by_directory(&self.root, &WRITING_PROGRAMS);
+            if survivors.is_empty() {
+                break;
+            }
+
+            let pids: Vec<u32> = survivors.into_iter().flat_map(processes::kill_tree).collect();
+            self.reap_and_wait(&pids).await;
+        }
+
         if let Some(mut dev) = self.dev.take() {
             let _ = dev.wait();
         }
-        self.reap_and_wait(&pids).await;
         self.spawned.clear();
         std::fs::remove_dir_all(self.dev_dir()).expect("failed to delete the cluster's directory");
     }

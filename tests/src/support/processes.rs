@@ -55,12 +55,20 @@ pub fn kill_tree(pid: u32) -> Vec<u32> {
 }
 
 /// Returns the processes that have one of `names`, and an argument that is `directory` or a path
-/// inside it.
+/// inside it. The path may also be the value of an `--option=value`.
 pub fn find_by_directory(directory: &Path, names: &[&str]) -> Vec<u32> {
     let has_name = |pid: &u32| read_stat(*pid).is_some_and(|stat| names.contains(&stat.name.as_str()));
     let arguments = |pid: &u32| std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let is_inside = |argument: &[u8]| Path::new(OsStr::from_bytes(argument)).starts_with(directory);
+    let is_inside = |argument: &[u8]| Path::new(OsStr::from_bytes(option_value(argument))).starts_with(directory);
     all_pids().filter(|pid| has_name(pid) && arguments(pid).split(|byte| *byte == 0).any(is_inside)).collect()
+}
+
+/// Returns the value of an `--option=value`, and any other argument unchanged.
+fn option_value(argument: &[u8]) -> &[u8] {
+    match argument.iter().position(|byte| *byte == b'=') {
+        Some(index) if argument.starts_with(b"--") => &argument[index + 1..],
+        _ => argument,
+    }
 }
 
 /// Returns true if the process exists and is not a zombie.
