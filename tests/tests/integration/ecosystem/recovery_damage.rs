@@ -96,6 +96,8 @@ async fn deleted_backup_leaves_the_range_and_is_replaced() {
 #[ignore = "needs pgBackRest"]
 async fn backup_that_a_replaced_primary_finishes_is_deleted() {
     let options = ClusterOptions::new("recovery_overtaken").workers(3).replicas(3).shards(1).archived();
+    // With the default timeout, an overloaded machine can cause a failover before the test pauses the agent.
+    let options = options.env("ATOLL__FAILOVER__TIMEOUT_MS", "12000");
     let mut cluster = Cluster::start(options.short_intervals()).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
