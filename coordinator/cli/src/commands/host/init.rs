@@ -7,6 +7,7 @@ use super::token::{DEFAULT_LIFETIME, JoinToken};
 use super::{HostOptions, certificates, session};
 use crate::output::error::CommandError;
 use crate::output::{CliOutput, print_stderr};
+use atoll_proto::api::admin::WorkerList;
 use atoll_proto::api::collection::{CollectionList, CollectionState};
 use atoll_proto::internal::host::ClusterSecrets;
 use atoll_proto::types::limits::MAX_SHARDS;
@@ -107,8 +108,15 @@ async fn create_cluster(plan: &HostPlan) -> Result<(), CommandError> {
 
     let is_ready = async || {
         client.get("/readyz").await?;
+
+        // A new worker counts as down until the coordinator's next status poll, although it already serves.
+        let WorkerList { workers } = client.get("/v1/admin/workers").await?.json()?;
+        let are_workers_up = workers.iter().all(|worker| worker.up);
+
         let CollectionList { collections } = client.get("/v1/collections").await?.json()?;
-        Ok(collections.iter().all(|collection| collection.state == CollectionState::Active).then_some(()))
+        let are_collections_active = collections.iter().all(|collection| collection.state == CollectionState::Active);
+
+        Ok((are_workers_up && are_collections_active).then_some(()))
     };
     session::wait_for("the cluster to become ready", COORDINATOR_UNIT, is_ready).await
 }
