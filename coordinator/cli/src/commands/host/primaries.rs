@@ -37,7 +37,14 @@ pub(super) async fn spread(names: &[&str], client: &Client) -> Result<(), Comman
         let path = format!("/v1/admin/groups/{name}/failover");
         let request = SwitchoverRequest { to: Some(to.to_owned()) };
         retry_transient(async || client.post(&path, &request).await).await?;
-        wait_until_steady(&name, group.generation.0, client).await?;
+
+        let GroupInfo { primary, .. } = wait_until_steady(&name, group.generation.0, client).await?;
+        if primary != to {
+            print_stderr(format_args!(
+                "{name}: {primary} is the primary, because {to} did not receive all WAL in time. To spread the \
+                 primaries, run `{command}`"
+            ));
+        }
     }
 
     Ok(())
