@@ -93,6 +93,8 @@ impl ExternalPostgres {
 
     /// Like [`Self::create_standby`], with `options` that extend or override those of `pg_basebackup`.
     pub fn create_standby_with(&self, cluster: &Cluster, name: &str, port: u16, options: &[&str]) -> Self {
+        self.retain_wal();
+
         let standby = Self::prepare_directory(cluster, name, port);
         let source = format!("{} application_name={name}", self.dsn("postgres"));
         let defaults = ["--checkpoint=fast", "--write-recovery-conf", "--dbname", &source];
@@ -189,6 +191,15 @@ impl ExternalPostgres {
             chown(path, Some(uid_gid.0), Some(uid_gid.1)).expect("failed to change the owner");
         }
         Self { data_dir, bin_dir, uid_gid, port }
+    }
+
+    /// Keeps a base backup's checkpoint from removing WAL that a standby without a slot still needs.
+    fn retain_wal(&self) {
+        let path = self.data_dir.join("postgresql.conf");
+        let settings = std::fs::read_to_string(&path).expect("failed to read postgresql.conf");
+        std::fs::write(&path, settings + "wal_keep_size = '256MB'\n").expect("failed to write postgresql.conf");
+
+        self.run("pg_ctl", &["reload", "-D"].map(OsStr::new));
     }
 
     fn pid(&self) -> Option<u32> {

@@ -205,11 +205,6 @@ async fn source_keeps_its_rows_for_a_standby_that_shares_its_name() {
     let client = cluster.client();
     let (primary, agent_pid) = prepare_move_to_external_primary(&mut cluster).await;
 
-    // The last base backup's checkpoint would remove the WAL that the stopped standby needs.
-    for statement in ["alter system set wal_keep_size = '256MB'", "select pg_reload_conf()::text"] {
-        sql::rows(&primary.dsn("atoll"), statement).await;
-    }
-
     let source = format!("--dbname={}", primary.dsn("postgres"));
     let count_sql = "select count(*)::text from atoll.known_standbys where application_name = 'walreceiver'";
     let current = primary.create_standby_with(&cluster, "current", cluster.first_port() + 202, &[&source]);
