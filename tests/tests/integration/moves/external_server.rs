@@ -206,10 +206,14 @@ async fn source_keeps_its_rows_for_a_standby_that_shares_its_name() {
     let (primary, agent_pid) = prepare_move_to_external_primary(&mut cluster).await;
 
     let source = format!("--dbname={}", primary.dsn("postgres"));
-    let count_sql = "select count(*)::text from atoll.known_standbys where application_name = 'walreceiver'";
+    let count_sql = "select count(*)::text from atoll.known_standbys";
     let current = primary.create_standby_with(&cluster, "current", cluster.first_port() + 202, &[&source]);
     let stopped = primary.create_standby_with(&cluster, "stopped", cluster.first_port() + 203, &[&source]);
     primary.wait_for(count_sql, "2").await;
+
+    // The agent can record a standby before PostgreSQL shows its name, so the records may lack the names.
+    let names_sql = "select string_agg(application_name, ' ') from pg_stat_replication";
+    primary.wait_for(names_sql, "walreceiver walreceiver").await;
     stopped.kill().await;
 
     let later = primary.create_standby_with(&cluster, "later", cluster.first_port() + 204, &[&source]);
