@@ -105,6 +105,18 @@ impl ExternalPostgres {
         standby
     }
 
+    /// Lets replication clients connect without a password.
+    pub async fn trust_replication_clients(&self) {
+        let path = self.data_dir.join("pg_hba.conf");
+        let rules = std::fs::read_to_string(&path).expect("failed to read pg_hba.conf");
+        let rules = format!("host replication all 127.0.0.1/32 trust\n{rules}");
+        std::fs::write(&path, rules).expect("failed to write pg_hba.conf");
+
+        let loaded_at = sql::rows(&self.dsn("atoll"), "select pg_conf_load_time()::text").await;
+        sql::rows(&self.dsn("atoll"), "select pg_reload_conf()::text").await;
+        self.wait_for(&format!("select (pg_conf_load_time() > '{}')::text", loaded_at[0]), "true").await;
+    }
+
     /// Returns the server's port on the loopback interface.
     pub fn port(&self) -> u16 {
         self.port

@@ -14,6 +14,7 @@ pub mod patroni;
 pub mod pgbouncer;
 pub mod recovery;
 pub mod redis_server;
+pub mod replication_client;
 pub mod reshard;
 pub mod seaweedfs;
 mod shared;

@@ -4,6 +4,7 @@
 
 use cluster_tests::api::entries::entry_path;
 use cluster_tests::cluster::external_postgres::ExternalPostgres;
+use cluster_tests::cluster::replication_client::ReplicationClient;
 use cluster_tests::cluster::{moves, reshard, sql, standbys};
 use cluster_tests::faults::injectors::Failpoint;
 use cluster_tests::support::poll;
@@ -234,6 +235,32 @@ async fn source_keeps_its_rows_for_a_standby_that_shares_its_name() {
     for server in [primary, current, stopped, later] {
         server.kill().await;
     }
+    cluster.finish(&["the agent is not responding"]).await;
+}
+
+/// A second record would make every later move to the server wait for an operator.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn standby_that_has_released_its_slot_is_not_recorded_again() {
+    let mut cluster = Cluster::start(ClusterOptions::new("move_released_slot").workers(1).shards(1)).await;
+    let (primary, agent_pid) = prepare_move_to_external_primary(&mut cluster).await;
+    primary.trust_replication_clients().await;
+    sql::rows(&primary.dsn("atoll"), "select pg_create_physical_replication_slot('first', true)::text").await;
+
+    let names_sql = "select application_name from atoll.known_standbys order by 1";
+    let mut first = ReplicationClient::start(&primary, "first", Some("first")).await;
+    primary.wait_for(names_sql, "first").await;
+
+    first.stop_streaming();
+    primary.wait_for("select active::text from pg_replication_slots", "false").await;
+
+    // The record of a second standby shows that the agent has checked again.
+    let _second = ReplicationClient::start(&primary, "second", None).await;
+    primary.wait_for("select count(*)::text from atoll.known_standbys where application_name = 'second'", "1").await;
+    assert_eq!(sql::rows(&primary.dsn("atoll"), names_sql).await, ["first", "second"]);
+
+    signal(agent_pid, Signal::TERM);
+    cluster.wait_for_clean_exit("w2").await;
+    primary.kill().await;
     cluster.finish(&["the agent is not responding"]).await;
 }
 

@@ -13,6 +13,12 @@ with connected as (
      where s.slot_type is distinct from 'logical'
        -- Without pg_read_all_stats, the state and the positions are null, and only the name identifies a backup tool.
        and (replay_lsn is not null or (state is null and application_name not in ('pg_basebackup', 'pg_receivewal')))
+       -- PostgreSQL reads the views at different instants. A connection that is about to stream may lack its name
+       -- or its slot, and one that is ending has released its slot. Either would count as another standby.
+       and not exists (select from pg_stat_activity a
+                        where a.pid = r.pid
+                          and (a.state in ('starting', 'idle')
+                               or (s.slot_name is null and starts_with(a.query, 'START_REPLICATION SLOT '))))
 )
 insert into atoll.known_standbys
 select * from connected c
