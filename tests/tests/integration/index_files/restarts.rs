@@ -221,6 +221,9 @@ async fn keyword_scores_never_count_rows_that_were_deleted_without_a_tombstone()
     quantized::resume(cluster);
     fixture.assert_indexed(&["applied"]).await;
 
+    // The truncate also causes a background rebuild, which the next step must not mistake for its own.
+    fixture.metrics().wait_for_build_after(builds).await;
+
     let builds = fixture.metrics().builds().await;
     let bypass = format!(
         "alter table {table} disable trigger atoll_deleted; delete from {table} where key = 't4'; \
