@@ -4,6 +4,7 @@
 //! stopped, its backends keep writing.
 
 use rustix::process::{Pid, Signal, kill_process};
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -45,13 +46,29 @@ pub fn signal_tree(pid: u32, signal_kind: Signal) {
 ///
 /// The tree is stopped and listed first, because the children of a killed process are reparented
 /// and could no longer be found.
+///
+/// The function also removes PostgreSQL's shared memory files. Only a restart of the server would
+/// do that otherwise, and a container's `/dev/shm` holds the files of about 60 servers.
 pub fn kill_tree(pid: u32) -> Vec<u32> {
     signal_tree(pid, Signal::STOP);
     let pids = tree(pid);
+    let files: BTreeSet<PathBuf> = pids.iter().flat_map(|pid| shared_memory_files(*pid)).collect();
+
     for pid in &pids {
         signal(*pid, Signal::KILL);
     }
+    for file in files {
+        let _ = std::fs::remove_file(file);
+    }
+
     pids
+}
+
+/// Returns the files of PostgreSQL's dynamic shared memory that a process has mapped.
+fn shared_memory_files(pid: u32) -> Vec<PathBuf> {
+    let mappings = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
+
+    mappings.split_whitespace().filter(|field| field.starts_with("/dev/shm/PostgreSQL.")).map(PathBuf::from).collect()
 }
 
 /// Returns the processes that have one of `names`, and an argument that is `directory` or a path
