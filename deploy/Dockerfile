@@ -9,7 +9,7 @@
 # The build context is the repository root. This file must also build without BuildKit, so it uses
 # no cache mounts.
 
-ARG RUST_IMAGE=rust:1.95-slim-bookworm
+ARG RUST_IMAGE=rust:1.100-slim-bookworm
 ARG BASE_IMAGE=debian:forky-slim
 ARG POSTGRES_IMAGE=debian:forky-slim
 

@@ -24,7 +24,7 @@ jobs:
     # .ci/run needs Debian and root to run all of its tests. Some tests mount a small disk or trace a
     # process. The init process reaps the servers that tests kill.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged --shm-size 2g
     steps:
       - uses: actions/checkout@v5

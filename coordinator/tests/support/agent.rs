@@ -96,17 +96,17 @@ async fn get_status(State(state): State<Arc<Mutex<FakeAgentState>>>) -> Json<Age
 async fn put_desired_state(
     State(state): State<Arc<Mutex<FakeAgentState>>>,
     Json(desired): Json<DesiredState>,
-) -> Result<Json<DesiredStateAck>, (StatusCode, Json<Problem>)> {
+) -> Result<Json<DesiredStateAck>, (StatusCode, Json<Box<Problem>>)> {
     let mut state = state.lock().unwrap();
     state.update_requests += 1;
     if state.failing {
         let problem = Problem::new(ProblemCode::Internal, "injected failure");
-        return Err((StatusCode::INTERNAL_SERVER_ERROR, Json(problem)));
+        return Err((StatusCode::INTERNAL_SERVER_ERROR, Json(Box::new(problem))));
     }
     let catalog_version = desired.catalog_version;
     if Some(catalog_version) < state.preexisting_version {
         let problem = Problem::new(ProblemCode::StalePlan, "stale desired state");
-        return Err((StatusCode::CONFLICT, Json(problem)));
+        return Err((StatusCode::CONFLICT, Json(Box::new(problem))));
     }
     state.last_applied = Some(desired);
     Ok(Json(DesiredStateAck { catalog_version, blocked: Vec::new() }))

@@ -87,12 +87,9 @@ impl Vector {
     /// Fails if the encoding is invalid or a component is not finite.
     pub fn from_b64(text: &str) -> Result<Self, VectorError> {
         let bytes = STANDARD.decode(text).map_err(|_| VectorError::Base64)?;
-        if bytes.len() % 4 != 0 {
-            return Err(VectorError::Base64);
-        }
+        let (components, []) = bytes.as_chunks() else { return Err(VectorError::Base64) };
 
-        let components = bytes.chunks_exact(4).map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]])).collect();
-        Self::new(components)
+        Self::new(components.iter().copied().map(f32::from_le_bytes).collect())
     }
 }
 

@@ -60,7 +60,7 @@ pub fn read_vectors(path: &Path) -> Vec<Vec<f32>> {
     let bytes = std::fs::read(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let dimensions = u32::from_le_bytes(bytes[4..8].try_into().expect("the slice has 4 bytes")) as usize;
     let rows = bytes[8..].chunks_exact(dimensions * 2);
-    rows.map(|row| row.chunks_exact(2).map(|pair| f16::from_le_bytes([pair[0], pair[1]]).to_f32()).collect()).collect()
+    rows.map(|row| row.as_chunks().0.iter().map(|pair| f16::from_le_bytes(*pair).to_f32()).collect()).collect()
 }
 
 /// Reads entries from a plain or gzipped JSON Lines file, and their vectors, in the same order,

@@ -203,7 +203,7 @@ async fn wait_for_index(State(state): State<AgentApiState>, body: Bytes) -> Resu
 }
 
 fn malformed_request(kind: &str) -> ProblemResponse {
-    ProblemResponse(Problem::new(ProblemCode::ValidationFailed, format!("the body is not a valid {kind} request")))
+    ProblemResponse::new(Problem::new(ProblemCode::ValidationFailed, format!("the body is not a valid {kind} request")))
 }
 
 /// Checks the tables for manual changes and blocking locks, and returns the server's issues.
@@ -218,7 +218,7 @@ async fn put_desired_state(
 ) -> Result<Json<DesiredStateAck>, ProblemResponse> {
     let Json(desired) = body?;
     let ack = state.applier.apply(desired).await;
-    ack.map(Json).map_err(|error| ProblemResponse(apply_problem(&error)))
+    ack.map(Json).map_err(|error| ProblemResponse::new(apply_problem(&error)))
 }
 
 /// Stores a newer copy of the catalog. The response shows a coordinator whether its copy was rejected.
@@ -246,10 +246,11 @@ async fn put_sql_access(
 ) -> Result<Json<SqlAccessAck>, ProblemResponse> {
     let Json(desired) = body?;
     let stored = state.worker.store_catalog(desired.catalog.as_ref()).await;
-    stored.map_err(|error| ProblemResponse(apply_problem(&error.into())))?;
+    stored.map_err(|error| ProblemResponse::new(apply_problem(&error.into())))?;
 
     let ack = state.access.apply(desired).await;
-    ack.map(Json).map_err(|error| ProblemResponse(Problem::new(ProblemCode::ShardUnavailable, error_chain(&error))))
+    ack.map(Json)
+        .map_err(|error| ProblemResponse::new(Problem::new(ProblemCode::ShardUnavailable, error_chain(&error))))
 }
 
 async fn post_group_removal(
@@ -257,7 +258,7 @@ async fn post_group_removal(
     body: Result<Json<GroupRemoval>, JsonRejection>,
 ) -> Result<Json<()>, ProblemResponse> {
     let Json(removal) = body?;
-    let unavailable = |detail: String| ProblemResponse(Problem::new(ProblemCode::ShardUnavailable, detail));
+    let unavailable = |detail: String| ProblemResponse::new(Problem::new(ProblemCode::ShardUnavailable, detail));
 
     let membership = state.worker.membership();
     if !membership.is_some_and(|own| own.cluster_id == removal.cluster_id && own.group == removal.group) {
@@ -280,23 +281,23 @@ async fn put_replication_state(
     } else {
         member.ignore_update(&update, state.worker.membership())
     };
-    report.map(Json).map_err(|error| ProblemResponse(member_problem(&error)))
+    report.map(Json).map_err(|error| ProblemResponse::new(member_problem(&error)))
 }
 
 /// Returns the member's report, even if it has no replication state yet. A group's initial state is
 /// created from the replica ID in this report.
 async fn get_member_report(State(state): State<AgentApiState>) -> Result<Json<MemberReport>, ProblemResponse> {
     let not_registered =
-        || ProblemResponse(Problem::new(ProblemCode::ShardUnavailable, "the worker has not registered yet"));
+        || ProblemResponse::new(Problem::new(ProblemCode::ShardUnavailable, "the worker has not registered yet"));
     let membership = state.worker.membership().ok_or_else(not_registered)?;
     let member = state.member.as_ref().ok_or_else(not_a_managed_server)?;
 
     let report = member.report(membership.worker).await;
-    report.map(Json).map_err(|error| ProblemResponse(member_problem(&error)))
+    report.map(Json).map_err(|error| ProblemResponse::new(member_problem(&error)))
 }
 
 fn not_a_managed_server() -> ProblemResponse {
-    ProblemResponse(Problem::new(ProblemCode::Forbidden, "an external server is not a replication group member"))
+    ProblemResponse::new(Problem::new(ProblemCode::Forbidden, "an external server is not a replication group member"))
 }
 
 fn member_problem(error: &MemberError) -> Problem {
@@ -317,7 +318,7 @@ async fn put_move_command(
 ) -> Result<Json<MoveResponse>, ProblemResponse> {
     let Json(command) = body?;
     let response = state.mover.execute(command).await;
-    response.map(Json).map_err(|error| ProblemResponse(move_problem(&error)))
+    response.map(Json).map_err(|error| ProblemResponse::new(move_problem(&error)))
 }
 
 /// Reads the repository, and returns the archive's status.
@@ -353,11 +354,11 @@ async fn get_health(State(state): State<AgentApiState>) -> Json<serde_json::Valu
 }
 
 async fn route_not_found(uri: Uri) -> ProblemResponse {
-    ProblemResponse(Problem::new(ProblemCode::RouteNotFound, format!("no route matches {}", uri.path())))
+    ProblemResponse::new(Problem::new(ProblemCode::RouteNotFound, format!("no route matches {}", uri.path())))
 }
 
 async fn method_not_allowed() -> ProblemResponse {
-    ProblemResponse(Problem::new(ProblemCode::MethodNotAllowed, "this method is not allowed for this path"))
+    ProblemResponse::new(Problem::new(ProblemCode::MethodNotAllowed, "this method is not allowed for this path"))
 }
 
 /// Middleware that rejects a request unless its bearer token is the cluster secret.
@@ -375,7 +376,7 @@ async fn require_cluster_secret(
 
     let problem =
         Problem::new(ProblemCode::Unauthenticated, "the request must carry the cluster secret as a bearer token");
-    ProblemResponse(problem).into_response()
+    ProblemResponse::new(problem).into_response()
 }
 
 fn apply_problem(error: &ApplyError) -> Problem {
@@ -408,7 +409,13 @@ fn postgres_problem_code(error: &PgError) -> ProblemCode {
 }
 
 /// An error response whose body is a problem document.
-struct ProblemResponse(Problem);
+struct ProblemResponse(Box<Problem>);
+
+impl ProblemResponse {
+    fn new(problem: Problem) -> Self {
+        Self(Box::new(problem))
+    }
+}
 
 impl From<JsonRejection> for ProblemResponse {
     fn from(rejection: JsonRejection) -> Self {
@@ -418,7 +425,7 @@ impl From<JsonRejection> for ProblemResponse {
             StatusCode::UNPROCESSABLE_ENTITY => ProblemCode::ValidationFailed,
             _ => ProblemCode::MalformedJson,
         };
-        Self(Problem::new(code, rejection.body_text()))
+        Self::new(Problem::new(code, rejection.body_text()))
     }
 }
 
@@ -430,7 +437,7 @@ impl From<ScanError> for ProblemResponse {
             ScanError::InvalidQuery(_) => ProblemCode::ValidationFailed,
             ScanError::Damaged => ProblemCode::ShardUnavailable,
         };
-        Self(Problem::new(code, error_chain(&error)))
+        Self::new(Problem::new(code, error_chain(&error)))
     }
 }
 
@@ -438,7 +445,7 @@ impl From<ArchiveError> for ProblemResponse {
     fn from(error: ArchiveError) -> Self {
         let is_permanent = matches!(error, ArchiveError::NotConfigured | ArchiveError::NoBaseBackup);
         let code = if is_permanent { ProblemCode::ValidationFailed } else { ProblemCode::ShardUnavailable };
-        Self(Problem::new(code, error_chain(&error)))
+        Self::new(Problem::new(code, error_chain(&error)))
     }
 }
 

@@ -119,8 +119,7 @@ impl CacheSlot {
     fn cool(&self, min_heat: u64) -> u64 {
         let cooled =
             |heat: u64| Some(heat - heat.div_ceil(COOLING_DIVISOR)).filter(|heat| *heat >= min_heat).unwrap_or(0);
-        let (Ok(previous) | Err(previous)) =
-            self.heat.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |heat| Some(cooled(heat)));
+        let previous = self.heat.update(Ordering::Relaxed, Ordering::Relaxed, cooled);
 
         cooled(previous)
     }

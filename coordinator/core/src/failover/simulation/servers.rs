@@ -479,7 +479,7 @@ impl SimulatedMember {
             age_ms: 0,
             disconnected,
             shutting_down: false,
-            restore_nonce: Some(self.nonces.current).filter(|_| !matches!(server, PostgresState::Unusable { .. })),
+            restore_nonce: (!matches!(server, PostgresState::Unusable { .. })).then_some(self.nonces.current),
             restored: self.is_restored(state, bug),
             unpromotable: false,
             disk_stalled: now < self.disk_stalled_until,
