@@ -227,10 +227,11 @@ fn earliest_expiry(chain: &[CertificateDer<'_>]) -> Option<Duration> {
 }
 
 fn expiry_times(certificates: &[CertificateDer<'_>]) -> Option<Vec<Duration>> {
-    let expiry = |certificate: Certificate| certificate.tbs_certificate.validity.not_after.to_unix_duration();
+    let expiry = |certificate: Certificate| certificate.tbs_certificate().validity().not_after.to_unix_duration();
     certificates.iter().map(|der| Certificate::from_der(der).map(expiry).ok()).collect()
 }
 
+#[expect(deprecated, reason = "ring lacks post-quantum key exchange, but aws-lc is a large C build")]
 fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

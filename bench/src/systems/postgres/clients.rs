@@ -63,7 +63,7 @@ pub(super) fn row_values(Entry { namespace, key, text, attributes, vector }: Ent
         Box::new(attributes.tier),
         Box::new(attributes.topic),
         Box::new(attributes.price),
-        Box::new(SystemTime::from(attributes.published())),
+        Box::new(SystemTime::try_from(attributes.published()).expect("the corpus has only recent dates")),
         Box::new(attributes.path()),
         Box::new(attributes.readers()),
         Box::new(attributes.is_archived()),

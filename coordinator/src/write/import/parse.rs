@@ -153,8 +153,11 @@ fn format_reason(error: &impl Display) -> String {
 /// Parses an RFC 3339 time. `pointer` locates it in the line.
 fn parse_time(pointer: &str, text: &str) -> Result<SystemTime, Box<Problem>> {
     let detail = match text.parse::<Timestamp>() {
-        Ok(time) if time.as_second() >= YEAR_ZERO_UNIX_SECONDS => return Ok(SystemTime::from(time)),
-        Ok(_) => "the time must not be before the year 0".to_owned(),
+        Ok(time) if time.as_second() < YEAR_ZERO_UNIX_SECONDS => "the time must not be before the year 0".to_owned(),
+        Ok(time) => match SystemTime::try_from(time) {
+            Ok(time) => return Ok(time),
+            Err(error) => format_reason(&error),
+        },
         Err(error) => format!("expected an RFC 3339 time: {}", format_reason(&error)),
     };
 

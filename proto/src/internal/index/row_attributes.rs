@@ -144,9 +144,7 @@ impl AttributeBuilder {
     }
 
     fn store(&mut self, field: Field, text: &str) {
-        let appended = postcard::to_extend(&(field, text), std::mem::take(&mut self.stored_strings));
-
-        self.stored_strings = appended.expect("postcard supports numbers and strings");
+        postcard::to_extend(&(field, text), &mut self.stored_strings).expect("postcard supports numbers and strings");
     }
 
     fn finish(mut self) -> Attributes {

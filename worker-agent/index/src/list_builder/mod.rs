@@ -200,7 +200,7 @@ impl ListBuilder<'_> {
             Ok(())
         };
 
-        let header = postcard::to_stdvec(&header).map_err(StorageError::from)?;
+        let header = postcard::to_vec(&header).map_err(StorageError::from)?;
         let centroids = centroids.as_slice().expect("the matrix is contiguous");
         let file = ListFile::create(self.store, quantizer.code_bytes(), &header, centroids, write_lists);
         self.check_cancelled()?;

@@ -1,5 +1,7 @@
 //! The errors of the index's files.
 
+use postcard::{DeserializerError, SerializerError, UnexpectedEnd};
+use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -49,8 +51,14 @@ impl From<tantivy::TantivyError> for StorageError {
     }
 }
 
-impl From<postcard::Error> for StorageError {
-    fn from(error: postcard::Error) -> Self {
+impl From<DeserializerError<UnexpectedEnd, Infallible>> for StorageError {
+    fn from(error: DeserializerError<UnexpectedEnd, Infallible>) -> Self {
+        Self::Damaged(error.to_string())
+    }
+}
+
+impl From<SerializerError<Infallible, Infallible>> for StorageError {
+    fn from(error: SerializerError<Infallible, Infallible>) -> Self {
         Self::Damaged(error.to_string())
     }
 }

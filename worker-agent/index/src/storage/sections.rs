@@ -100,7 +100,7 @@ impl<W: Write> SectionWriter<W> {
     }
 
     pub(super) fn finish(mut self) -> io::Result<()> {
-        let contents = postcard::to_stdvec(&self.contents).map_err(io::Error::other)?;
+        let contents = postcard::to_vec(&self.contents).map_err(io::Error::other)?;
 
         self.out.write_all(&contents)?;
         self.out.write_all(&(contents.len() as u32).to_le_bytes())

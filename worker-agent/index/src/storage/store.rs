@@ -108,7 +108,7 @@ impl Store {
     ///
     /// Fails if the file cannot be written. Its previous contents then remain.
     pub fn replace(&self, name: &str, value: &impl Serialize) -> Result<(), StorageError> {
-        let encoded = postcard::to_stdvec(&(FORMAT_VERSION, value))?;
+        let encoded = postcard::to_vec(&(FORMAT_VERSION, value))?;
         let temporary = self.write_temporary(|out| out.write_all(&encoded))?;
         sync(&temporary.0)?;
 

@@ -71,8 +71,9 @@ pub(super) fn split_pem(pem: &str) -> Vec<String> {
 /// that it has issued to repeat it.
 fn last_key_id(pem: &str) -> Option<Vec<u8>> {
     let der = STANDARD.decode(split_pem(pem).pop()?).ok()?;
-    let (_, id) = Certificate::from_der(&der).ok()?.tbs_certificate.get::<SubjectKeyIdentifier>().ok()??;
-    Some(id.0.into_bytes())
+    let (_, id) =
+        Certificate::from_der(&der).ok()?.tbs_certificate().get_extension::<SubjectKeyIdentifier>().ok()??;
+    Some(id.0.into_bytes().into_vec())
 }
 
 /// Checks that peers that trust `ca_pem` would accept `identity` for `name`.
@@ -108,7 +109,7 @@ fn base_params(common_name: &str) -> CertificateParams {
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
 
-    let today = Timestamp::now().to_zoned(TimeZone::UTC).date();
+    let today = Timestamp::now().to_zoned_datetime(TimeZone::UTC).date();
     params.not_after = date_time_ymd(i32::from(today.year()) + LIFETIME_YEARS, today.month().unsigned_abs(), 1);
     params
 }
