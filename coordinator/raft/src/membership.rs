@@ -22,14 +22,15 @@ use super::first_start::is_unjoined;
 use super::node::{CatalogNode, LeaderLocation};
 use super::peer_health::probe_peers;
 use super::propose::ProposeError;
-use super::types::{LogId, RaftMember, RaftMetrics};
+use super::types::{LogId, RaftMember, RaftMetrics, TypeConfig};
 use atoll_common::http::client::CallError;
 use atoll_core::catalog::{CatalogCommand, CommandOutcome, CommandRejection};
 use atoll_proto::CoordinatorId;
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, JoinResponse, READY_PATH};
 use openraft::ChangeMembers;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -388,7 +389,7 @@ impl CatalogNode {
             // Leadership was lost. Stop waiting; the next membership change will fail.
             None => true,
         };
-        timeout_at(deadline, self.raft().metrics().wait_for(is_caught_up)).await.is_ok()
+        timeout_at(deadline, self.raft().metrics().wait_until(is_caught_up)).await.is_ok()
     }
 
     async fn maintenance_loop(&self) {
@@ -439,7 +440,7 @@ impl CatalogNode {
             return None;
         }
 
-        let mut learners = membership.learner_ids().map(CoordinatorId);
+        let mut learners = membership.non_write_voter_ids().map(CoordinatorId);
         learners.find(|id| self.shared().peers.is_up(*id) && !self.is_demoted_for_removal(*id))
     }
 
@@ -533,27 +534,35 @@ impl From<ProposeError> for MembershipError {
     }
 }
 
-type ChangeResult<T> = Result<T, RaftError<u64, ClientWriteError<u64, RaftMember>>>;
+type ChangeResult<T> = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
-/// Applies a membership change, retrying until the previous change has committed. That change may
-/// stem from a former leader or from a cancelled request.
+/// Applies a membership change, retrying until a quorum responds and the previous change has
+/// committed. That change may stem from a former leader or from a cancelled request.
 async fn change_with_retry<T, F: Future<Output = ChangeResult<T>>>(
     deadline: Instant,
     change: impl Fn() -> F,
 ) -> Result<T, MembershipError> {
     let retry_loop = async {
         loop {
-            match change().await {
+            let error = match change().await {
                 Ok(response) => return Ok(response),
-                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                Err(RaftError::APIError(error)) => error,
+                // Raft stopped, possibly after the entry was sent, so the outcome is unknown.
+                Err(RaftError::Fatal(_)) => return Err(MembershipError::Timeout),
+            };
+
+            match &error {
+                ClientWriteError::ForwardToLeader(forward) if forward.reason != ForwardReason::LeaseExpired => {
                     return Err(MembershipError::NoLeader);
                 }
-                Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) => {
+                // A later leader may still commit another node's copy of the entry.
+                ClientWriteError::LogEntryDiscarded(_) => return Err(MembershipError::Timeout),
+                ClientWriteError::ForwardToLeader(_)
+                | ClientWriteError::ChangeMembershipError(_)
+                | ClientWriteError::PreconditionFailed(_) => {
                     tracing::debug!(%error, "the membership cannot be changed yet; will retry");
                     sleep(CHANGE_RETRY_DELAY).await;
                 }
-                // Raft stopped, possibly after the entry was sent, so the outcome is unknown.
-                Err(RaftError::Fatal(_)) => return Err(MembershipError::Timeout),
             }
         }
     };

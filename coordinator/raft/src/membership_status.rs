@@ -6,7 +6,7 @@
 //! the leader responds with "not found" if the sender was removed.
 
 use super::peer_health::{HEALTH_PATH, PeerHealth};
-use super::types::RaftMetrics;
+use super::types::MetricsWatch;
 use atoll_common::http::client::{CallError, InternalClient};
 use atoll_common::{FailureStreak, log_failure};
 use atoll_core::routing::RoutingTable;
@@ -14,6 +14,7 @@ use atoll_proto::api::problem::ProblemCode;
 use atoll_proto::error_chain;
 use atoll_proto::internal::join::{JoinReady, READY_PATH};
 use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,7 +41,7 @@ pub(super) struct RemovalDetector {
     pub(super) seed_urls: Vec<String>,
     pub(super) client: InternalClient,
     pub(super) routing: watch::Receiver<Arc<RoutingTable>>,
-    pub(super) metrics: watch::Receiver<RaftMetrics>,
+    pub(super) metrics: MetricsWatch,
     /// Set whenever an `AppendEntries` request arrives from a leader.
     pub(super) leader_contact: Arc<AtomicBool>,
 }
@@ -130,11 +131,11 @@ impl RemovalDetector {
     }
 
     fn is_voter(&self) -> bool {
-        let metrics = self.metrics.borrow();
+        let metrics = self.metrics.borrow_watched();
         metrics.membership_config.membership().voter_ids().any(|voter| voter == self.local.id.0)
     }
 
     fn is_leader(&self) -> bool {
-        self.metrics.borrow().state == ServerState::Leader
+        self.metrics.borrow_watched().state == ServerState::Leader
     }
 }

@@ -3,14 +3,12 @@
 //! Every message names its target cluster and member, so that the receiver can reject a misdirected
 //! one. Raft itself would accept it.
 
-use super::types::{RaftMember, SnapshotMeta, TypeConfig, Vote};
+use super::types::{LogId, RaftMember, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use atoll_common::http::client::{CallError, InternalClient};
-use openraft::error::{
-    Fatal, NetworkError, RPCError, RaftError, RemoteError, ReplicationClosed, StreamingError, Unreachable,
-};
-use openraft::network::{Backoff, RPCOption};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
-use openraft::{OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot};
+use openraft::errors::{Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetworkV2};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::{OptionalSend, RaftNetworkFactory};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::future::Future;
@@ -46,7 +44,38 @@ pub(super) struct SnapshotMessage {
     pub(super) content: String,
 }
 
-type RpcFailure<E> = RPCError<u64, RaftMember, E>;
+/// The serialized form of openraft's [`AppendResult`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum AppendResponse {
+    /// The member's log matches the leader's up to this entry.
+    Accepted(Option<LogId>),
+    /// The member lacks this entry, which precedes those of the request.
+    Conflict(LogId),
+    /// The member has cast this vote, which supersedes the leader's.
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendResponse {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(matching) => Self::Accepted(matching),
+            Err(AppendError::Conflict { log_id, .. }) => Self::Conflict(log_id),
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl From<AppendResponse> for AppendResult<TypeConfig> {
+    fn from(response: AppendResponse) -> Self {
+        match response {
+            AppendResponse::Accepted(matching) => Ok(matching),
+            // Without a hint, the leader finds the last matching entry by binary search.
+            AppendResponse::Conflict(log_id) => Err(AppendError::Conflict { log_id, hint: None }),
+            AppendResponse::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        }
+    }
+}
 
 /// Creates a [`RaftPeerClient`] for each member.
 pub(super) struct HttpNetworkFactory {
@@ -76,12 +105,13 @@ impl RaftNetworkFactory<TypeConfig> for HttpNetworkFactory {
 }
 
 impl RaftPeerClient {
-    async fn send<M: Serialize, A: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
+    /// Sends `message` and returns the response `A`. The member responds with `E` if its Raft has stopped.
+    async fn send<A: DeserializeOwned, E: std::error::Error + DeserializeOwned + 'static>(
         &self,
         path: &str,
-        message: M,
+        message: impl Serialize,
         timeout: Duration,
-    ) -> Result<A, RpcFailure<E>> {
+    ) -> Result<A, RPCError<TypeConfig>> {
         let message = RpcEnvelope { cluster_id: self.cluster_id.to_string(), target: self.target, message };
         let deadline = Instant::now() + timeout;
         let response: Result<Result<A, E>, CallError> =
@@ -89,7 +119,7 @@ impl RaftPeerClient {
 
         match response {
             Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => Err(RemoteError::new(self.target, error).into()),
+            Ok(Err(error)) => Err(Unreachable::new(&error).into()),
             // The timeout has already caused a delay. `NetworkError` makes Raft retry immediately.
             Err(error @ CallError::Timeout { .. }) => Err(NetworkError::new(&error).into()),
             // Other errors occur quickly. `Unreachable` makes Raft back off, which avoids a busy
@@ -99,54 +129,47 @@ impl RaftPeerClient {
     }
 }
 
-impl RaftNetwork<TypeConfig> for RaftPeerClient {
+impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RpcFailure<RaftError<u64>>> {
-        self.send(APPEND_PATH, request, option.hard_ttl()).await
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let response = self.send::<AppendResponse, RaftError<TypeConfig>>(APPEND_PATH, request, option.hard_ttl());
+        Ok(response.await?.into())
     }
 
     async fn vote(
         &mut self,
-        request: VoteRequest<u64>,
+        request: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<u64>, RpcFailure<RaftError<u64>>> {
-        self.send(VOTE_PATH, request, option.hard_ttl()).await
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.send::<_, RaftError<TypeConfig>>(VOTE_PATH, request, option.hard_ttl()).await
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<TypeConfig>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
-        let content = match String::from_utf8(*snapshot.snapshot) {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let content = match String::from_utf8(snapshot.snapshot) {
             Ok(content) => content,
             Err(error) => return Err(Unreachable::new(&error).into()),
         };
 
         let message = SnapshotMessage { vote, meta: snapshot.meta, content };
-        let request = self.send::<_, _, Fatal<u64>>(SNAPSHOT_PATH, message, option.hard_ttl());
+        let request = self.send::<_, Fatal<TypeConfig>>(SNAPSHOT_PATH, message, option.hard_ttl());
         tokio::select! {
             closed = cancel => Err(closed.into()),
-            response = request => response.map_err(streaming_error),
+            response = request => Ok(response?),
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(UNREACHABLE_RETRY_DELAY))
-    }
-}
-
-fn streaming_error(error: RpcFailure<Fatal<u64>>) -> StreamingError<TypeConfig, Fatal<u64>> {
-    match error {
-        RPCError::Timeout(error) => error.into(),
-        RPCError::Unreachable(error) => error.into(),
-        RPCError::PayloadTooLarge(error) => Unreachable::new(&error).into(),
-        RPCError::Network(error) => error.into(),
-        RPCError::RemoteError(error) => error.into(),
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(UNREACHABLE_RETRY_DELAY)))
     }
 }

@@ -4,8 +4,8 @@
 use super::comparison::SharedComparison;
 use super::peer_health::PeerMonitor;
 use super::storage::log_writer::FlushTimer;
-use super::storage::state_machine::AppliedWatch;
-use super::types::{LogId, Raft, RaftMember, RaftMetrics};
+use super::storage::state_machine::{AppliedWatch, CatalogStateMachine};
+use super::types::{LogId, RaftMember, RaftMetrics, TypeConfig};
 use atoll_common::http::client::InternalClient;
 use atoll_core::recovery::CatalogStatus;
 use atoll_core::routing::RoutingTable;
@@ -13,7 +13,8 @@ use atoll_proto::CoordinatorId;
 use atoll_proto::api::admin::{ClusterInfo, CoordinatorInfo};
 use atoll_proto::internal::catalog_history::TimelineId;
 use atoll_proto::internal::replication::FailoverTiming;
-use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Instant as _, ServerState};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -40,9 +41,6 @@ pub(super) struct NodeState {
     pub(super) client: InternalClient,
     /// True while this node is the leader and a quorum has acknowledged that at least once.
     pub(super) leadership: watch::Receiver<bool>,
-    /// The time at which a quorum last acknowledged this node as leader. openraft reports only an
-    /// age, which stops advancing while Raft is blocked on disk I/O.
-    pub(super) last_quorum_ack: watch::Receiver<Option<Instant>>,
     pub(super) timing: FailoverTiming,
     pub(super) flush_timer: FlushTimer,
     pub(super) peers: PeerMonitor,
@@ -63,6 +61,7 @@ pub(super) struct NodeState {
     pub(super) log_writer: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
 
+pub(super) type Raft = openraft::Raft<TypeConfig, CatalogStateMachine>;
 type CommitObserver = Box<dyn Fn(&str, Duration) + Send + Sync>;
 
 /// The reason why the coordinator must shut down.
@@ -149,9 +148,8 @@ impl CatalogNode {
 
     fn is_leader_with_quorum(&self, max_ack_age: Duration) -> bool {
         let metrics = self.metrics();
-        let is_only_voter = metrics.membership_config.membership().voter_ids().all(|voter| voter == self.id().0);
-        let has_recent_ack = self.shared.last_quorum_ack.borrow().is_some_and(|at| at.elapsed() < max_ack_age);
-        metrics.state == ServerState::Leader && (is_only_voter || has_recent_ack)
+        let has_recent_ack = metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < max_ack_age);
+        metrics.state == ServerState::Leader && (is_only_voter(&metrics) || has_recent_ack)
     }
 
     /// Runs `work` while this coordinator is the leader and may act on its catalog. The future is
@@ -271,9 +269,9 @@ impl CatalogNode {
 
         let compaction = async {
             self.shared.raft.trigger().snapshot().await.ok()?;
-            metrics.wait_for(until(|metrics| metrics.snapshot)).await.ok()?;
+            metrics.wait_until(until(|metrics| metrics.snapshot)).await.ok()?;
             self.shared.raft.trigger().purge_log(applied.index).await.ok()?;
-            metrics.wait_for(until(|metrics| metrics.purged)).await.ok().map(drop)
+            metrics.wait_until(until(|metrics| metrics.purged)).await.ok().map(drop)
         };
         matches!(tokio::time::timeout_at(deadline, compaction).await, Ok(Some(())))
     }
@@ -289,12 +287,12 @@ impl CatalogNode {
     /// Returns a copy of the metrics. Holding a borrow of the watch channel across a wait would
     /// block Raft.
     pub(super) fn metrics(&self) -> RaftMetrics {
-        self.shared.raft.metrics().borrow().clone()
+        self.shared.raft.metrics().borrow_watched().clone()
     }
 
     /// Returns the current leader, if any.
     pub(super) fn leader(&self) -> Option<LeaderLocation> {
-        leader_from_metrics(&self.shared.raft.metrics().borrow(), self.id())
+        leader_from_metrics(&self.shared.raft.metrics().borrow_watched(), self.id())
     }
 
     /// Waits for a leader that satisfies `predicate`. Returns `None` at the deadline or if Raft
@@ -319,13 +317,20 @@ impl CatalogNode {
     }
 }
 
+/// Returns true if this node is the leader, and a quorum has acknowledged that at least once. Until
+/// then, the local catalog may be stale and the peers may have a different leader.
+pub(super) fn is_acknowledged_leader(metrics: &RaftMetrics) -> bool {
+    metrics.state == ServerState::Leader && (is_only_voter(metrics) || metrics.last_quorum_acked.is_some())
+}
+
+fn is_only_voter(metrics: &RaftMetrics) -> bool {
+    metrics.membership_config.voter_ids().all(|voter| voter == metrics.id)
+}
+
 fn leader_from_metrics(metrics: &RaftMetrics, own_id: CoordinatorId) -> Option<LeaderLocation> {
     let leader = metrics.current_leader?;
     if leader == own_id.0 {
-        // Wait for a quorum acknowledgement. A proposal accepted before then might never commit,
-        // and its client would only get an unknown outcome.
-        let has_quorum_ack = metrics.millis_since_quorum_ack.is_some();
-        return (metrics.state == ServerState::Leader && has_quorum_ack).then_some(LeaderLocation::Local);
+        return is_acknowledged_leader(metrics).then_some(LeaderLocation::Local);
     }
 
     metrics.membership_config.membership().get_node(&leader).cloned().map(LeaderLocation::Remote)

@@ -4,9 +4,10 @@
 
 #![allow(clippy::unwrap_used)]
 
+use super::network::{AppendResponse, RpcEnvelope};
 use super::storage::identity::CoordinatorIdentity;
 use super::storage::log_store::LogStore;
-use super::types::{Entry, LogId, RaftMember, RaftMetrics, Vote};
+use super::types::{Entry, LeaderId, LogId, RaftMember, RaftMetrics, TypeConfig, Vote};
 use super::{
     APPEND_PATH, CatalogNode, FirstStart, ForwardedCommand, HEALTH_PATH, MembershipError, PROPOSE_PATH, PeerHealth,
     ProposeError, REMOVE_PATH, RaftSettings, RequestOrigin, VOTE_PATH,
@@ -19,6 +20,7 @@ use atoll_proto::{CoordinatorId, error_chain};
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
+use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::{EntryPayload, Membership};
@@ -39,9 +41,15 @@ async fn start(dir: &Path, id: u64, vote: Vote, voters: Vec<BTreeSet<u64>>, inte
     CoordinatorIdentity::new("c".to_owned(), CoordinatorId(id)).write(&dir.join("identity.json")).unwrap();
     let (mut log, writer) = LogStore::open(&dir.join("raft.redb")).unwrap();
     let first = RaftMember { http: "http://h".to_owned(), internal: internal.to_owned(), leaving: false };
-    let membership = Membership::new(voters, BTreeMap::from([(1, first)]));
+    let mut members: BTreeMap<u64, RaftMember> =
+        voters.iter().flatten().map(|id| (*id, RaftMember::default())).collect();
+    members.insert(1, first);
+    let membership = Membership::new(voters, members).unwrap();
     log.save_vote(&vote).await.unwrap();
-    let entry = Entry { log_id: LogId::default(), payload: EntryPayload::Membership(membership) };
+    let entry = Entry {
+        log_id: LogId::new(LeaderId { term: 0, node_id: 0 }, 0),
+        payload: EntryPayload::Membership(membership),
+    };
     log.blocking_append([entry]).await.unwrap();
     drop(log);
     writer.join().unwrap();
@@ -72,7 +80,11 @@ async fn start_with_joiner(dir: &Path, joiner: &TcpListener) -> (CatalogNode, Co
 
 /// Returns a fake peer that accepts every `AppendEntries` request.
 fn accepting_peer() -> Router {
-    Router::new().route(APPEND_PATH, post(|| async { r#"{"Ok":"Success"}"# }))
+    let append = |body: String| async move {
+        let request: RpcEnvelope<AppendEntriesRequest<TypeConfig>> = serde_json::from_str(&body).unwrap();
+        json!({"Ok": AppendResponse::Accepted(request.message.last_log_id())}).to_string()
+    };
+    Router::new().route(APPEND_PATH, post(append))
 }
 
 /// Returns a fake peer that also responds to health checks as coordinator `id`.
@@ -120,7 +132,7 @@ async fn interrupted_joint_consensus_is_finished() {
 
     node.add_coordinator(CoordinatorId(1), RequestOrigin::Direct, Instant::now() + TEST_TIMEOUT).await.unwrap();
     let mut metrics = node.raft().metrics();
-    let finished = metrics.wait_for(|metrics| metrics.membership_config.membership().get_joint_config().len() == 1);
+    let finished = metrics.wait_until(|metrics| metrics.membership_config.membership().get_joint_config().len() == 1);
     assert!(timeout(TEST_TIMEOUT, finished).await.is_ok());
     assert_eq!(voters(), [single_voter]);
 }
@@ -171,7 +183,7 @@ async fn learner_removed_during_catch_up_is_not_promoted() {
     let adding = node.clone();
     let adding = tokio::spawn(async move { adding.add_coordinator(id, RequestOrigin::Direct, deadline).await });
     let mut metrics = node.raft().metrics();
-    let is_learner = metrics.wait_for(|metrics| metrics.membership_config.membership().get_node(&id.0).is_some());
+    let is_learner = metrics.wait_until(|metrics| metrics.membership_config.membership().get_node(&id.0).is_some());
     assert!(timeout(TEST_TIMEOUT, is_learner).await.is_ok());
     node.propose(CatalogCommand::RemoveCoordinator { id }, deadline).await.unwrap();
     // Only now does the learner start to accept entries.
@@ -208,7 +220,7 @@ async fn learner_is_promoted_when_below_voter_limit() {
     tokio::spawn(node.clone().run_membership_maintenance());
     let mut metrics = node.raft().metrics();
     let is_voter =
-        metrics.wait_for(|metrics| metrics.membership_config.membership().voter_ids().any(|voter| voter == id.0));
+        metrics.wait_until(|metrics| metrics.membership_config.membership().voter_ids().any(|voter| voter == id.0));
     assert!(timeout(TEST_TIMEOUT, is_voter).await.is_ok());
 }
 
@@ -227,11 +239,11 @@ async fn new_voter_is_reported_as_learner_during_joint_consensus() {
     tokio::spawn(async move { raft.change_membership([1, id.0], true).await });
     let mut metrics = node.raft().metrics();
     let config_count = |metrics: &RaftMetrics| metrics.membership_config.membership().get_joint_config().len();
-    assert!(timeout(TEST_TIMEOUT, metrics.wait_for(|metrics| config_count(metrics) == 2)).await.is_ok());
+    assert!(timeout(TEST_TIMEOUT, metrics.wait_until(|metrics| config_count(metrics) == 2)).await.is_ok());
     assert_eq!(role(), "learner");
 
     tokio::spawn(async move { axum::serve(listener, accepting_peer()).await.unwrap() });
-    assert!(timeout(TEST_TIMEOUT, metrics.wait_for(|metrics| config_count(metrics) == 1)).await.is_ok());
+    assert!(timeout(TEST_TIMEOUT, metrics.wait_until(|metrics| config_count(metrics) == 1)).await.is_ok());
     assert_eq!(role(), "voter");
 }
 
@@ -246,7 +258,7 @@ async fn removal_continues_after_caller_cancels() {
 
     drop(timeout(Duration::ZERO, node.remove_coordinator(id, RequestOrigin::Direct, deadline)).await);
     let mut metrics = node.raft().metrics();
-    let left_raft = metrics.wait_for(|metrics| metrics.membership_config.membership().get_node(&id.0).is_none());
+    let left_raft = metrics.wait_until(|metrics| metrics.membership_config.membership().get_node(&id.0).is_none());
     assert!(timeout(TEST_TIMEOUT, left_raft).await.is_ok());
     assert!(!node.routing_table().catalog.coordinators.contains_key(&id));
 }
@@ -269,7 +281,7 @@ async fn interrupted_removal_is_finished() {
     let removed = routing_updates.wait_for(|routing| !routing.catalog.coordinators.contains_key(&id));
     assert!(timeout(TEST_TIMEOUT, removed).await.is_ok());
     let mut metrics = node.raft().metrics();
-    let left_raft = metrics.wait_for(|metrics| metrics.membership_config.membership().get_node(&id.0).is_none());
+    let left_raft = metrics.wait_until(|metrics| metrics.membership_config.membership().get_node(&id.0).is_none());
     assert!(timeout(TEST_TIMEOUT, left_raft).await.is_ok());
 }
 
@@ -293,7 +305,7 @@ async fn leaving_leader_retries_until_new_leader_is_ready() {
     let leaving =
         tokio::spawn(async move { leaving.remove_coordinator(leaving.id(), RequestOrigin::Direct, deadline).await });
     let mut metrics = node.raft().metrics();
-    let is_demoted = metrics.wait_for(|metrics| {
+    let is_demoted = metrics.wait_until(|metrics| {
         let (config, applied) = (&metrics.membership_config, metrics.last_applied);
         *config.membership().get_joint_config() == [BTreeSet::from([id.0])] && applied >= *config.log_id()
     });
@@ -302,7 +314,7 @@ async fn leaving_leader_retries_until_new_leader_is_ready() {
     assert!(member.is_some_and(|member| member.leaving), "the next leader must see that the member is leaving");
     let vote = Vote::new_committed(node.metrics().current_term + 1, id.0);
     let elected = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-    node.raft().append_entries(elected).await.unwrap();
+    node.raft().append_entries(elected).await.unwrap().unwrap();
     leaving.await.unwrap().unwrap();
     assert_eq!(request_count.load(Ordering::Relaxed), 2);
 }
@@ -313,7 +325,7 @@ async fn restarted_leader_must_be_reelected() {
     let voters = vec![BTreeSet::from([1, 2])];
     let node = start(dir.path(), 1, Vote::new_committed(5, 1), voters, "http://127.0.0.1:1").await;
     let mut metrics = node.raft().metrics();
-    let campaigns = metrics.wait_for(|metrics| metrics.current_term > 5);
+    let campaigns = metrics.wait_until(|metrics| metrics.current_term > 5);
     assert!(timeout(TEST_TIMEOUT, campaigns).await.is_ok());
     assert_eq!(node.metrics().last_log_index, Some(0), "no entry was appended in the old term");
 }
@@ -331,7 +343,7 @@ async fn new_leader_rejects_proposals_before_quorum_ack() {
     tokio::spawn(async move { axum::serve(listener, voter).await.unwrap() });
     let node = start(dir.path(), 2, Vote::new(1, 1), vec![BTreeSet::from([1, 2])], &internal).await;
     let mut metrics = node.raft().metrics();
-    let is_leader = metrics.wait_for(|metrics| metrics.current_leader == Some(2));
+    let is_leader = metrics.wait_until(|metrics| metrics.current_leader == Some(2));
     assert!(timeout(TEST_TIMEOUT, is_leader).await.is_ok());
     let soon = Instant::now() + Duration::from_millis(300);
     let error = node.propose(CatalogCommand::CatchUp, soon).await.unwrap_err();

@@ -7,7 +7,8 @@ use atoll_common::http::client::CallError;
 use atoll_core::catalog::{CatalogCommand, CommandEnvelope, CommandOutcome, FORMAT};
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::version::MIN_PROTOCOL;
-use openraft::error::ClientWriteError;
+use openraft::errors::ClientWriteError;
+use openraft::impls::ProgressResponder;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -285,7 +286,9 @@ async fn propose_local(node: &CatalogNode, mut envelope: CommandEnvelope, deadli
     envelope.timeline = Some(node.shared().timeline);
     envelope.unix_ms = Some(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64);
 
-    let Ok(receiver) = node.raft().client_write_ff(envelope).await else { return AttemptOutcome::Unknown };
+    let (responder, receiver) = ProgressResponder::complete_only();
+    let queued = timeout_at(deadline, node.raft().client_write_ff(envelope, Some(responder))).await;
+    let Ok(Ok(())) = queued else { return AttemptOutcome::Unknown };
 
     // The receiver outlives a cancelled caller, because openraft logs a warning if it cannot respond.
     let Ok(Ok(Ok(result))) = timeout_at(deadline, tokio::spawn(receiver)).await else {
@@ -297,11 +300,12 @@ async fn propose_local(node: &CatalogNode, mut envelope: CommandEnvelope, deadli
         Ok(response) => {
             AttemptOutcome::Committed(CommittedCommand { outcome: response.data, index: response.log_id.index })
         }
-        // Also returned if a new leader overwrote the entry. Either way, it is not in this node's
-        // log.
+        // Also returned by a leader that has no recent acknowledgement from a quorum.
         Err(ClientWriteError::ForwardToLeader(_)) => AttemptOutcome::NotLeader,
-        Err(ClientWriteError::ChangeMembershipError(error)) => {
-            unreachable!("a catalog command cannot cause a membership error: {error}")
+        // A new leader overwrote the entry here, but a later one may still commit another node's copy.
+        Err(ClientWriteError::LogEntryDiscarded(_)) => AttemptOutcome::Unknown,
+        Err(error @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_))) => {
+            unreachable!("a catalog command changes no membership and has no precondition: {error}")
         }
     }
 }

@@ -3,11 +3,10 @@
 //! Each handler takes and returns JSON. It fails if the body is malformed, or is addressed to a
 //! different cluster or member.
 
-use super::network::{RpcEnvelope, SnapshotMessage};
+use super::network::{AppendResponse, RpcEnvelope, SnapshotMessage};
 use super::node::CatalogNode;
-use super::types::{abort_process, newer_format};
+use super::types::{Snapshot, TypeConfig, abort_process, newer_format};
 use atoll_proto::api::problem::{Problem, ProblemCode};
-use openraft::Snapshot;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,7 +15,7 @@ use std::sync::atomic::Ordering;
 impl CatalogNode {
     /// Handles an `AppendEntries` RPC, which carries log entries or is a heartbeat.
     pub async fn receive_append(&self, body: &[u8]) -> Result<Vec<u8>, Box<Problem>> {
-        let request: AppendEntriesRequest<super::types::TypeConfig> = match self.decode_message(body) {
+        let request: AppendEntriesRequest<TypeConfig> = match self.decode_message(body) {
             Ok(request) => request,
             Err(problem) => {
                 // Check the target first: a misdirected message must not abort this process.
@@ -28,12 +27,12 @@ impl CatalogNode {
         };
 
         self.shared().leader_contact.store(true, Ordering::Relaxed);
-        Ok(encode_response(&self.raft().append_entries(request).await))
+        Ok(encode_response(&self.raft().append_entries(request).await.map(AppendResponse::from)))
     }
 
     /// Handles a `RequestVote` RPC.
     pub async fn receive_vote(&self, body: &[u8]) -> Result<Vec<u8>, Box<Problem>> {
-        let request: VoteRequest<u64> = self.decode_message(body)?;
+        let request: VoteRequest<TypeConfig> = self.decode_message(body)?;
         Ok(encode_response(&self.raft().vote(request).await))
     }
 
@@ -41,7 +40,7 @@ impl CatalogNode {
     /// behind.
     pub async fn receive_snapshot(&self, body: &[u8]) -> Result<Vec<u8>, Box<Problem>> {
         let SnapshotMessage { vote, meta, content } = self.decode_message(body)?;
-        let snapshot = Snapshot { meta, snapshot: Box::new(content.into_bytes()) };
+        let snapshot = Snapshot { meta, snapshot: content.into_bytes() };
         Ok(encode_response(&self.raft().install_full_snapshot(vote, snapshot).await))
     }
 

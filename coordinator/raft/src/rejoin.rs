@@ -8,27 +8,32 @@
 use super::peer_health::PeerHealth;
 use super::storage::log_store::LogStore;
 use super::storage::state_machine::{AppliedWatch, CatalogStateMachine};
-use super::types::{Entry, LogId, RaftMember, StorageError, TypeConfig, Vote};
+use super::types::{Entry, LeaderId, LogId, RaftMember, TypeConfig, Vote};
 use atoll_core::catalog::{CatalogCommand, CommandEnvelope, Coordinator, RECOVERY_VERSION_GAP};
 use atoll_proto::{CatalogVersion, CoordinatorId};
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{EntryPayload, Membership, RaftLogReader, RaftSnapshotBuilder, StorageHelper};
 use std::collections::BTreeMap;
+use std::io;
 
 /// The Raft state found in the data directory, before Raft starts.
 pub(super) struct PersistedState {
     /// The members and their internal base URLs. Empty if no membership has been stored yet.
     pub(super) members: Vec<(CoordinatorId, String)>,
-    /// The last entry in either the log or the snapshot.
+    /// The last entry in either the log or the snapshot. Its term and index are 0 if there is none.
     pub(super) last_log_id: LogId,
 }
 
 impl PersistedState {
-    pub(super) async fn read(log: &mut LogStore, machine: &mut CatalogStateMachine) -> Result<Self, StorageError> {
+    pub(super) async fn read(log: &mut LogStore, machine: &mut CatalogStateMachine) -> io::Result<Self> {
         let last = log.get_log_state().await?.last_log_id.max(machine.last_applied());
-        let membership = StorageHelper::<TypeConfig, _, _>::new(log, machine).get_membership().await?;
+        let membership =
+            StorageHelper::<TypeConfig, _, _>::new(log, machine).get_membership().await.map_err(io::Error::other)?;
         let members = membership.effective().nodes().map(|(id, member)| (CoordinatorId(*id), member.internal.clone()));
-        Ok(Self { members: members.collect(), last_log_id: last.unwrap_or_default() })
+        Ok(Self {
+            members: members.collect(),
+            last_log_id: last.unwrap_or(LogId::new(LeaderId { term: 0, node_id: 0 }, 0)),
+        })
     }
 
     /// Returns true if this coordinator (`id`) must not rejoin, because the leader no longer lists
@@ -44,13 +49,13 @@ impl PersistedState {
         leaders.any(|leader| leader.matched.get(&id).is_none_or(|matched| *matched > self.last_log_id.index))
     }
 
-    /// Forces a new election if this coordinator (`id`) was the leader and has peers.
+    /// Makes this coordinator (`id`) start as a follower if it was the leader and has peers.
     ///
-    /// openraft would let it resume leading in its old term. With a data directory restored from a
-    /// backup, it would then reuse log IDs that its peers hold for different entries.
-    pub(super) async fn step_down(&self, log: &mut LogStore, id: CoordinatorId) -> Result<(), StorageError> {
+    /// openraft would start an election at once, and its higher vote could depose the leader that
+    /// the peers have elected meanwhile.
+    pub(super) async fn step_down(&self, log: &mut LogStore, id: CoordinatorId) -> io::Result<()> {
         let has_peers = self.members.iter().any(|(member, _)| *member != id);
-        if let Some(vote) = log.read_vote().await?
+        if let Some(vote) = log.vote()
             && has_peers
             && vote == Vote::new_committed(vote.leader_id.term, id.0)
         {
@@ -71,12 +76,12 @@ pub(super) async fn force_new_cluster(
     applied: &AppliedWatch,
     id: CoordinatorId,
     local_member: RaftMember,
-) -> Result<bool, StorageError> {
+) -> io::Result<bool> {
     // Apply entries that are not known to be committed too. Some may have been acknowledged, and
     // the coordinators that could identify them are lost.
     let first_unapplied = machine.last_applied().map_or(0, |last| last.index + 1);
-    let entries = log.try_get_log_entries(first_unapplied..).await?;
-    machine.apply(entries).await?;
+    let entries = log.get_log_reader().await.try_get_log_entries(first_unapplied..).await?;
+    machine.apply_entries(entries);
 
     let catalog = applied.routing.borrow().catalog.clone();
     let is_member = catalog.coordinators.contains_key(&id);
@@ -90,7 +95,7 @@ pub(super) async fn force_new_cluster(
     // skip ahead to avoid reusing them. Skip terms too, so that if a lost coordinator does return,
     // its log does not appear newer.
     let past = CatalogVersion(catalog.version_at(last.index) + RECOVERY_VERSION_GAP);
-    let term = log.read_vote().await?.unwrap_or_default().leader_id.term + RECOVERY_VERSION_GAP;
+    let term = log.vote().map_or(0, |vote| vote.leader_id.term) + RECOVERY_VERSION_GAP;
     let vote = Vote::new(term, id.0);
 
     log.save_vote(&vote).await?;
@@ -100,7 +105,7 @@ pub(super) async fn force_new_cluster(
     let coordinator = Coordinator { http: local_member.http.clone(), internal: local_member.internal.clone() };
     machine.set_coordinator_address(id, coordinator);
 
-    let normal = |command: CatalogCommand| EntryPayload::<TypeConfig>::Normal(CommandEnvelope::new(command));
+    let normal = |command: CatalogCommand| EntryPayload::Normal(CommandEnvelope::new(command));
     let mut payloads = vec![normal(CatalogCommand::SkipVersions { past })];
     for id in lost {
         payloads.push(normal(CatalogCommand::RemoveCoordinator { id }));
@@ -112,7 +117,7 @@ pub(super) async fn force_new_cluster(
     for (payload, index) in payloads.into_iter().zip(last.index + 1..) {
         entries.push(Entry { log_id: LogId::new(vote.leader_id, index), payload });
     }
-    machine.apply(entries).await?;
+    machine.apply_entries(entries);
 
     // These entries exist only in the snapshot. Raft purges a log that ends before its snapshot.
     machine.get_snapshot_builder().await.build_snapshot().await?;
@@ -122,7 +127,6 @@ pub(super) async fn force_new_cluster(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use openraft::CommittedLeaderId;
 
     fn leader(term: u64, matched: &[(u64, u64)]) -> PeerHealth {
         let matched = matched.iter().map(|(id, last)| (CoordinatorId(*id), *last)).collect();
@@ -132,7 +136,7 @@ mod tests {
     #[test]
     fn only_a_current_leader_can_declare_a_node_outdated() {
         let persisted =
-            PersistedState { members: Vec::new(), last_log_id: LogId::new(CommittedLeaderId::new(3, 1), 10) };
+            PersistedState { members: Vec::new(), last_log_id: LogId::new(LeaderId { term: 3, node_id: 1 }, 10) };
         let is_outdated = |peer: PeerHealth| persisted.is_outdated(CoordinatorId(2), &[peer]);
         assert!(is_outdated(leader(3, &[(1, 12)])), "the node was removed");
         assert!(is_outdated(leader(3, &[(1, 12), (2, 11)])), "the node was restored from a backup");

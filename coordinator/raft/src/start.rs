@@ -9,7 +9,7 @@ use super::comparison::SharedComparison;
 use super::first_start::{FIRST_ID, IDENTITY_FILE, obtain_identity};
 use super::membership_status::RemovalDetector;
 use super::network::HttpNetworkFactory;
-use super::node::{CatalogNode, NodeState};
+use super::node::{CatalogNode, NodeState, Raft, is_acknowledged_leader};
 use super::peer_health::{PeerHealth, PeerMonitor, probe_peers, wait_for_any_peer};
 use super::propose::ProposeError;
 use super::rejoin::{PersistedState, force_new_cluster};
@@ -17,7 +17,7 @@ use super::storage::identity::{CoordinatorIdentity, IdentityFileError};
 use super::storage::log_store::{LogStore, OpenLogError};
 use super::storage::snapshot_file::ReadSnapshotError;
 use super::storage::state_machine::{AppliedWatch, CatalogStateMachine};
-use super::types::{Raft, RaftMember, RaftMetrics, StorageError};
+use super::types::{MetricsWatch, RaftMember};
 use atoll_common::http::client::InternalClient;
 use atoll_common::{ClusterSecret, PeerTls, Reloadable};
 use atoll_core::catalog::{CatalogCommand, CommandOutcome, CommandRejection};
@@ -26,8 +26,9 @@ use atoll_proto::internal::catalog_history::TimelineId;
 use atoll_proto::internal::join::JoinRequest;
 use atoll_proto::internal::replication::FailoverTiming;
 use futures::future::BoxFuture;
-use openraft::error::{InitializeError, RaftError};
-use openraft::{Config, ServerState, SnapshotPolicy};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{InitializeError, RaftError};
+use openraft::{Config, SnapshotPolicy};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
@@ -200,7 +201,7 @@ impl CatalogNode {
         let stored_identity = CoordinatorIdentity::read(&identity_path)?;
         let mut storage = RaftStorage::open(&data_dir, stored_identity.as_ref())?;
 
-        let storage_error = |error: StorageError| RaftStartError::Raft { reason: error.to_string() };
+        let storage_error = |error: std::io::Error| RaftStartError::Raft { reason: error.to_string() };
         let persisted =
             PersistedState::read(&mut storage.log, &mut storage.state_machine).await.map_err(storage_error)?;
         if force_new_cluster_after.is_some() && persisted.members.is_empty() {
@@ -292,8 +293,7 @@ impl CatalogNode {
 
         let mut tasks = JoinSet::new();
         let (leadership_tx, leadership) = watch::channel(false);
-        let (quorum_ack_tx, last_quorum_ack) = watch::channel(None);
-        tasks.spawn(track_leadership(raft.metrics(), leadership_tx, quorum_ack_tx));
+        tasks.spawn(track_leadership(raft.metrics(), leadership_tx));
 
         let local_health = PeerHealth::new(&cluster_id, id);
         let peers = PeerMonitor::default();
@@ -326,7 +326,6 @@ impl CatalogNode {
             applied,
             client,
             leadership,
-            last_quorum_ack,
             timing,
             flush_timer,
             peers,
@@ -414,21 +413,12 @@ impl RaftStorage {
     }
 }
 
-/// Publishes the leadership flag and the time of the last quorum acknowledgement from Raft's
-/// metrics.
-async fn track_leadership(
-    mut metrics: watch::Receiver<RaftMetrics>,
-    leadership_tx: watch::Sender<bool>,
-    quorum_ack_tx: watch::Sender<Option<Instant>>,
-) {
+/// Publishes the leadership flag from Raft's metrics.
+async fn track_leadership(mut metrics: MetricsWatch, leadership_tx: watch::Sender<bool>) {
     loop {
         let is_leader = {
             let metrics = metrics.borrow_and_update();
-            // Leadership counts only after a quorum has acknowledged it. Until then, the local
-            // catalog may be stale and the peers may have a different leader.
-            let acked_at = metrics.millis_since_quorum_ack.map(|ms| Instant::now() - Duration::from_millis(ms));
-            quorum_ack_tx.send_replace(acked_at);
-            metrics.state == ServerState::Leader && acked_at.is_some() && metrics.running_state.is_ok()
+            is_acknowledged_leader(&metrics) && metrics.running_state.is_ok()
         };
         leadership_tx.send_if_modified(|previous| std::mem::replace(previous, is_leader) != is_leader);
 

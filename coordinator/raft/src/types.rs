@@ -1,28 +1,28 @@
 //! The openraft type configuration, and the format version check for log entries.
 
 use atoll_core::catalog::{CommandEnvelope, CommandOutcome, FORMAT};
+use openraft::alias;
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
-    /// Raft's input is catalog commands and its output is their outcomes. A snapshot is transferred
-    /// as the bytes of its file.
+    /// Raft's input is catalog commands and its output is their outcomes.
     pub(crate) TypeConfig:
         D = CommandEnvelope,
         R = CommandOutcome,
         NodeId = u64,
         Node = RaftMember,
-        Entry = openraft::Entry<TypeConfig>,
-        SnapshotData = Vec<u8>,
 );
 
-pub(crate) type Entry = openraft::Entry<TypeConfig>;
-pub(crate) type LogId = openraft::LogId<u64>;
-pub(crate) type Vote = openraft::Vote<u64>;
-pub(crate) type StoredMembership = openraft::StoredMembership<u64, RaftMember>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, RaftMember>;
-pub(crate) type StorageError = openraft::StorageError<u64>;
-pub(crate) type Raft = openraft::Raft<TypeConfig>;
-pub(crate) type RaftMetrics = openraft::RaftMetrics<u64, RaftMember>;
+pub(crate) type Entry = alias::EntryOf<TypeConfig>;
+pub(crate) type LeaderId = alias::LeaderIdOf<TypeConfig>;
+pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
+pub(crate) type Vote = alias::VoteOf<TypeConfig>;
+pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+/// A snapshot's data is the bytes of its file.
+pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, Vec<u8>>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type RaftMetrics = openraft::RaftMetrics<TypeConfig>;
+pub(crate) type MetricsWatch = alias::WatchReceiverOf<TypeConfig, RaftMetrics>;
 
 /// The per-node data in Raft's membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

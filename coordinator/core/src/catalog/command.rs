@@ -21,6 +21,7 @@ use atoll_proto::{
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::fmt;
 
 /// A command and its format version. A coordinator that finds a format newer than its own must stop
 /// rather than skip the command.
@@ -41,6 +42,13 @@ pub struct CommandEnvelope {
 impl CommandEnvelope {
     pub fn new(command: CatalogCommand) -> Self {
         Self { format: command.format(), timeline: None, unix_ms: None, command }
+    }
+}
+
+/// Omits the command, which may contain credentials. Raft writes this text to the log.
+impl fmt::Display for CommandEnvelope {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "catalog command of format {}", self.format)
     }
 }
 

@@ -6,14 +6,15 @@
 
 use super::FILE_MODE;
 use super::log_writer::{self, FlushTimer, LOG, LogWrite};
-use crate::types::{Entry, LogId, StorageError, TypeConfig, Vote, newer_format};
+use crate::types::{Entry, LogId, TypeConfig, Vote, newer_format};
 use atoll_common::fs::rename_durably;
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{LogState, OptionalSend, RaftLogReader, StorageIOError};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, OptionalSend, RaftLogReader};
 use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs::OpenOptions;
+use std::io;
 use std::ops::RangeBounds;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -49,7 +50,7 @@ pub enum OpenLogError {
     #[error("failed to open the Raft log {}", path.display())]
     Storage { path: PathBuf, source: Box<redb::Error> },
     #[error("failed to start the Raft log writer thread")]
-    Writer(#[source] std::io::Error),
+    Writer(#[source] io::Error),
 }
 
 /// The in-memory copy of the log file.
@@ -124,6 +125,11 @@ impl LogStore {
         memory.vote.is_none() && memory.entries.is_empty() && memory.purged.is_none()
     }
 
+    /// Returns the last vote that is durable.
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.memory.read().expect(UNPOISONED).vote
+    }
+
     /// Returns the ID of the last purged entry.
     pub(crate) fn purged(&self) -> Option<LogId> {
         self.memory.read().expect(UNPOISONED).purged
@@ -141,9 +147,9 @@ const UNPOISONED: &str = "the lock is only held for map operations, which cannot
 #[error("the Raft log writer has stopped")]
 struct WriterStoppedError;
 
-impl From<WriterStoppedError> for StorageError {
+impl From<WriterStoppedError> for io::Error {
     fn from(error: WriterStoppedError) -> Self {
-        StorageIOError::write_logs(&error).into()
+        Self::other(error)
     }
 }
 
@@ -213,32 +219,24 @@ fn load_meta<T: serde::de::DeserializeOwned>(
     }
 }
 
-fn entries_in(memory: &RwLock<InMemoryLog>, range: impl RangeBounds<u64>) -> Vec<Entry> {
-    memory.read().expect(UNPOISONED).entries.range(range).map(|(_, entry)| entry.clone()).collect()
-}
-
 impl RaftLogReader<TypeConfig> for LogReader {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
-        Ok(entries_in(&self.memory, range))
+    ) -> io::Result<Vec<Entry>> {
+        let memory = self.memory.read().expect(UNPOISONED);
+        Ok(memory.entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
-}
 
-impl RaftLogReader<TypeConfig> for LogStore {
-    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
-        &mut self,
-        range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
-        Ok(entries_in(&self.memory, range))
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.memory.read().expect(UNPOISONED).vote)
     }
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = LogReader;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let memory = self.memory.read().expect(UNPOISONED);
         let last = memory.entries.last_key_value().map(|(_, entry)| entry.log_id);
         Ok(LogState { last_purged_log_id: memory.purged, last_log_id: last.or(memory.purged) })
@@ -248,7 +246,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         LogReader { memory: self.memory.clone() }
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (durable, written) = oneshot::channel();
         self.send(LogWrite::Vote { vote: *vote, durable })?;
         written.await.map_err(|_| WriterStoppedError)?;
@@ -257,21 +255,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.memory.read().expect(UNPOISONED).vote)
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.memory.write().expect(UNPOISONED).committed = committed;
         self.send(LogWrite::Committed(committed))?;
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.memory.read().expect(UNPOISONED).committed)
     }
 
-    async fn append<I>(&mut self, entries: I, flushed: LogFlushed<TypeConfig>) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -285,21 +279,28 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
         }
 
-        self.send(LogWrite::Append { entries: rows, flushed })?;
+        // openraft would go on without this wait, and a leader with a stalled disk would stay in office.
+        let (durable, written) = oneshot::channel();
+        self.send(LogWrite::Append { entries: rows, durable })?;
+        written.await.map_err(|_| WriterStoppedError)?;
+
+        flushed.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.memory.write().expect(UNPOISONED).entries.split_off(&log_id.index);
-        self.send(LogWrite::Truncate { from: log_id.index })?;
+    async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
+        let from = last_kept.map_or(0, |last| last.index + 1);
+
+        self.memory.write().expect(UNPOISONED).entries.split_off(&from);
+        self.send(LogWrite::Truncate { from })?;
         Ok(())
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         if let Some(snapshot_log_id) = &mut self.snapshot_log_id {
             let written = snapshot_log_id.wait_for(|last| *last >= Some(log_id)).await;
             // The wait fails only if the state machine was dropped.
-            written.map_err(|error| StorageError::from(StorageIOError::write_logs(&error)))?;
+            written.map_err(io::Error::other)?;
         }
 
         {

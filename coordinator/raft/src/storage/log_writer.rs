@@ -5,12 +5,11 @@
 //! failed write aborts the process: after a failed fsync the disk's contents are unknown, and a
 //! second fsync may falsely report success.
 //!
-//! openraft waits for each append, so a leader with a stalled disk stops its heartbeats and is
-//! replaced. [`FlushTimer`] lets the rest of the coordinator report the stall.
+//! The log store blocks Raft until each append is durable, so a leader with a stalled disk stops its
+//! heartbeats and is replaced. [`FlushTimer`] lets the rest of the coordinator report the stall.
 
-use crate::types::{LogId, TypeConfig, Vote, abort_process};
+use crate::types::{LogId, Vote, abort_process};
 use atoll_common::fs::probe_disk;
-use openraft::storage::LogFlushed;
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -54,8 +53,8 @@ impl FlushTimer {
 
 /// A queued change to the log file.
 pub(crate) enum LogWrite {
-    /// Appends entries, and completes `flushed` once they are durable.
-    Append { entries: Vec<(u64, Vec<u8>)>, flushed: LogFlushed<TypeConfig> },
+    /// Appends entries, and signals `durable` afterwards.
+    Append { entries: Vec<(u64, Vec<u8>)>, durable: oneshot::Sender<()> },
     /// Persists a vote, and signals `durable` afterwards.
     Vote { vote: Vote, durable: oneshot::Sender<()> },
     /// Persists the commit index, so that a restart can replay the log without waiting for a
@@ -65,12 +64,6 @@ pub(crate) enum LogWrite {
     Truncate { from: u64 },
     /// Removes the entries up to and including this one.
     Purge { up_to: LogId },
-}
-
-/// A caller to notify once the transaction is durable.
-enum FlushWaiter {
-    Append(LogFlushed<TypeConfig>),
-    Vote(oneshot::Sender<()>),
 }
 
 /// Starts the writer thread. It exits and releases the file after the last sender is dropped and
@@ -113,17 +106,12 @@ fn run(database: &Database, directory: &Path, writes: &mpsc::Receiver<LogWrite>,
     }
 }
 
-fn notify(waiter: FlushWaiter) {
-    match waiter {
-        FlushWaiter::Append(flushed) => flushed.log_io_completed(Ok(())),
-        FlushWaiter::Vote(durable) => {
-            // Raft may have dropped the receiver during shutdown.
-            let _ = durable.send(());
-        }
-    }
+fn notify(waiter: oneshot::Sender<()>) {
+    // Raft may have dropped the receiver during shutdown.
+    let _ = waiter.send(());
 }
 
-fn write_batch(database: &Database, batch: Vec<LogWrite>) -> Result<Vec<FlushWaiter>, redb::Error> {
+fn write_batch(database: &Database, batch: Vec<LogWrite>) -> Result<Vec<oneshot::Sender<()>>, redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_durability(Durability::Immediate)?;
 
@@ -133,15 +121,15 @@ fn write_batch(database: &Database, batch: Vec<LogWrite>) -> Result<Vec<FlushWai
         let mut meta = transaction.open_table(META)?;
         for operation in batch {
             match operation {
-                LogWrite::Append { entries, flushed } => {
+                LogWrite::Append { entries, durable } => {
                     for (index, entry) in &entries {
                         log.insert(index, entry.as_slice())?;
                     }
-                    waiters.push(FlushWaiter::Append(flushed));
+                    waiters.push(durable);
                 }
                 LogWrite::Vote { vote, durable } => {
                     meta.insert(VOTE_KEY, to_json(&vote).as_slice())?;
-                    waiters.push(FlushWaiter::Vote(durable));
+                    waiters.push(durable);
                 }
                 LogWrite::Committed(committed) => {
                     meta.insert(COMMITTED_KEY, to_json(&committed).as_slice())?;

@@ -5,13 +5,15 @@
 //! waits for an index is therefore guaranteed to find its change in the routing table.
 
 use super::snapshot_file::{ReadSnapshotError, SnapshotContent, SnapshotFile};
-use crate::types::{Entry, LogId, SnapshotMeta, StorageError, StoredMembership, TypeConfig, abort_process};
+use crate::types::{Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, abort_process};
 use atoll_common::failpoint;
 use atoll_core::catalog::{Catalog, CommandOutcome, Coordinator, FORMAT};
 use atoll_core::routing::RoutingTable;
 use atoll_proto::CoordinatorId;
-use openraft::storage::RaftStateMachine;
-use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError};
+use futures::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -85,31 +87,8 @@ impl CatalogStateMachine {
         self.snapshots.watch_last_log_id()
     }
 
-    /// Publishes a new routing table if the catalog has changed, and then the applied index.
-    fn publish(&self, has_changed: bool) {
-        if has_changed {
-            let previous = self.routing.borrow().clone();
-            let table = RoutingTable::new(self.applied.catalog.clone(), Some(&previous));
-            self.routing.send_replace(Arc::new(table));
-        }
-        self.index.send_replace(self.applied.last_log_id.map_or(0, |last| last.index));
-    }
-}
-
-impl RaftStateMachine<TypeConfig> for CatalogStateMachine {
-    type SnapshotBuilder = SnapshotBuilder;
-
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
-        Ok((self.applied.last_log_id, self.applied.membership.clone()))
-    }
-
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<CommandOutcome>, StorageError>
-    where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
-    {
-        failpoint::pause_at(|| format!("apply-{}", std::process::id())).await;
-
+    /// Applies the entries, publishes the result, and returns one outcome per entry.
+    pub(crate) fn apply_entries(&mut self, entries: impl IntoIterator<Item = Entry>) -> Vec<CommandOutcome> {
         let mut outcomes = Vec::new();
         let mut has_changed = false;
         for entry in entries {
@@ -146,18 +125,51 @@ impl RaftStateMachine<TypeConfig> for CatalogStateMachine {
         }
 
         self.publish(has_changed);
-        Ok(outcomes)
+        outcomes
+    }
+
+    /// Publishes a new routing table if the catalog has changed, and then the applied index.
+    fn publish(&self, has_changed: bool) {
+        if has_changed {
+            let previous = self.routing.borrow().clone();
+            let table = RoutingTable::new(self.applied.catalog.clone(), Some(&previous));
+            self.routing.send_replace(Arc::new(table));
+        }
+        self.index.send_replace(self.applied.last_log_id.map_or(0, |last| last.index));
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for CatalogStateMachine {
+    type SnapshotData = Vec<u8>;
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        Ok((self.applied.last_log_id, self.applied.membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, batch: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
+    {
+        failpoint::pause_at(|| format!("apply-{}", std::process::id())).await;
+
+        let (entries, responders): (Vec<_>, Vec<_>) = batch.try_collect().await?;
+        let outcomes = self.apply_entries(entries);
+
+        // Respond only now, so that a proposer finds its change in the routing table.
+        for (responder, outcome) in responders.into_iter().zip(outcomes) {
+            if let Some(responder) = responder {
+                responder.send(outcome);
+            }
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder { applied: self.applied.clone(), snapshots: self.snapshots.clone() }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Vec<u8>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Box<Vec<u8>>) -> Result<(), StorageError> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> io::Result<()> {
         let content = match SnapshotContent::decode(&snapshot) {
             Ok(content) => content,
             Err(error @ ReadSnapshotError::NewerFormat { .. }) => abort_process(
@@ -165,11 +177,11 @@ impl RaftStateMachine<TypeConfig> for CatalogStateMachine {
                 &error,
             ),
             Err(error @ (ReadSnapshotError::Malformed(_) | ReadSnapshotError::Io { .. })) => {
-                return Err(StorageIOError::read_snapshot(Some(meta.signature()), &error).into());
+                return Err(io::Error::other(error));
             }
         };
 
-        write_snapshot(self.snapshots.clone(), meta.clone(), *snapshot).await?;
+        write_snapshot(self.snapshots.clone(), meta.clone(), snapshot).await?;
         self.applied = AppliedState {
             catalog: Arc::new(content.catalog),
             last_log_id: meta.last_log_id,
@@ -179,35 +191,32 @@ impl RaftStateMachine<TypeConfig> for CatalogStateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
-        Ok(self.snapshots.current().map(|(meta, bytes)| Snapshot { meta, snapshot: Box::new(bytes) }))
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        Ok(self.snapshots.current().map(|(meta, bytes)| Snapshot { meta, snapshot: bytes }))
     }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
-        let AppliedState { catalog, last_log_id: last, membership } = self.applied.clone();
+    type SnapshotData = Vec<u8>;
 
-        // Derive the ID from the contents alone, so that the same log yields identical bytes on
-        // every node.
-        let snapshot_id = last.map_or_else(|| "empty".to_owned(), |last| format!("{}-{}", last.leader_id, last.index));
-        let meta = SnapshotMeta { last_log_id: last, last_membership: membership, snapshot_id };
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let AppliedState { catalog, last_log_id, membership } = self.applied.clone();
+        let meta = SnapshotMeta { last_log_id, last_membership: membership };
 
         let bytes = SnapshotContent::new(meta.clone(), Arc::unwrap_or_clone(catalog)).encode();
         write_snapshot(self.snapshots.clone(), meta.clone(), bytes.clone()).await?;
-        Ok(Snapshot { meta, snapshot: Box::new(bytes) })
+        Ok(Snapshot { meta, snapshot: bytes })
     }
 }
 
 /// Writes the snapshot on a blocking thread. An I/O error aborts the process, as it does for the
 /// log.
-async fn write_snapshot(file: Arc<SnapshotFile>, meta: SnapshotMeta, bytes: Vec<u8>) -> Result<(), StorageError> {
-    let signature = meta.signature();
+async fn write_snapshot(file: Arc<SnapshotFile>, meta: SnapshotMeta, bytes: Vec<u8>) -> io::Result<()> {
     let result = tokio::task::spawn_blocking(move || file.replace(meta, bytes)).await;
     match result {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => abort_process("failed to write the catalog snapshot", &error),
         // This happens only when the runtime is shutting down.
-        Err(error) => Err(StorageIOError::write_snapshot(Some(signature), &error).into()),
+        Err(error) => Err(io::Error::other(error)),
     }
 }

@@ -6,21 +6,21 @@ use super::log_store::LogStore;
 use super::log_writer::{FORMAT_KEY, META};
 use super::state_machine::CatalogStateMachine;
 use crate::rejoin::force_new_cluster;
-use crate::types::{Entry, LogId, RaftMember, StorageError, TypeConfig, Vote};
+use crate::types::{Entry, LeaderId, LogId, RaftMember, TypeConfig, Vote};
 use atoll_core::catalog::{CatalogCommand, CommandEnvelope, testing};
 use atoll_core::failover::ReplicationChange;
 use atoll_proto::internal::replication::{Incarnation, RestoreNonce};
 use atoll_proto::{CatalogVersion, CollectionSettings, CoordinatorId, GroupId, WorkerId};
 use futures::FutureExt;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
-use openraft::testing::{StoreBuilder, Suite};
-use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader, RaftSnapshotBuilder};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use tempfile::TempDir;
 
 struct DiskStoreBuilder;
 
 impl StoreBuilder<TypeConfig, LogStore, CatalogStateMachine, TempDir> for DiskStoreBuilder {
-    async fn build(&self) -> Result<(TempDir, LogStore, CatalogStateMachine), StorageError> {
+    async fn build(&self) -> Result<(TempDir, LogStore, CatalogStateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let (log, _) = LogStore::open(&dir.path().join("raft.redb")).unwrap();
         let (machine, _) = CatalogStateMachine::open(dir.path().join("catalog.json")).unwrap();
@@ -28,13 +28,13 @@ impl StoreBuilder<TypeConfig, LogStore, CatalogStateMachine, TempDir> for DiskSt
     }
 }
 
-#[test]
-fn openraft_suite_passes() {
-    Suite::test_all(DiskStoreBuilder).unwrap();
+#[tokio::test]
+async fn openraft_suite_passes() {
+    Suite::test_all(DiskStoreBuilder).await.unwrap();
 }
 
 fn log_id(index: u64) -> LogId {
-    LogId::new(CommittedLeaderId::new(1, 1), index)
+    LogId::new(LeaderId { term: 1, node_id: 1 }, index)
 }
 
 fn entry(index: u64, command: CatalogCommand) -> Entry {
@@ -67,7 +67,7 @@ async fn log_state_survives_a_restart() {
         log.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
         let entries: Vec<_> = (1..=9).map(|index| entry(index, add(index))).collect();
         log.blocking_append(entries).await.unwrap();
-        log.truncate(log_id(8)).await.unwrap();
+        log.truncate_after(Some(log_id(7))).await.unwrap();
         log.purge(log_id(2)).await.unwrap();
         log.save_committed(Some(log_id(5))).await.unwrap();
         drop(log);
@@ -75,12 +75,12 @@ async fn log_state_survives_a_restart() {
     }
     let (mut log, _) = LogStore::open(&path).unwrap();
     assert!(!log.is_pristine());
-    assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new_committed(3, 1)));
+    assert_eq!(log.vote(), Some(Vote::new_committed(3, 1)));
     assert_eq!(log.read_committed().await.unwrap(), Some(log_id(5)));
     assert_eq!(log.purged(), Some(log_id(2)));
     let state = log.get_log_state().await.unwrap();
     assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(log_id(2)), Some(log_id(7))));
-    let entries = log.try_get_log_entries(0..100).await.unwrap();
+    let entries = log.get_log_reader().await.try_get_log_entries(0..100).await.unwrap();
     assert_eq!(entries, (3..=7).map(|index| entry(index, add(index))).collect::<Vec<_>>());
 }
 
@@ -90,7 +90,7 @@ async fn purge_waits_until_the_snapshot_is_durable() {
     let (path, snapshot) = (dir.path().join("raft.redb"), dir.path().join("catalog.json"));
     let received = {
         let (mut leader, _) = CatalogStateMachine::open(dir.path().join("leader.json")).unwrap();
-        leader.apply([entry(1, init()), entry(2, add(2))]).await.unwrap();
+        leader.apply_entries([entry(1, init()), entry(2, add(2))]);
         leader.get_snapshot_builder().await.build_snapshot().await.unwrap()
     };
     let last = log_id(2);
@@ -179,23 +179,23 @@ async fn snapshot_bytes_are_identical_after_a_restart_from_a_snapshot() {
         || std::iter::once(init()).chain((2..20).map(add)).zip(1..).map(|(command, index)| entry(index, command));
 
     let (mut uninterrupted, _) = CatalogStateMachine::open(dir.path().join("at-once.json")).unwrap();
-    uninterrupted.apply(commands()).await.unwrap();
+    uninterrupted.apply_entries(commands());
     let expected = uninterrupted.get_snapshot_builder().await.build_snapshot().await.unwrap();
 
     let restarted = dir.path().join("restarted.json");
     {
         let (mut machine, _) = CatalogStateMachine::open(restarted.clone()).unwrap();
-        machine.apply(commands().take(7)).await.unwrap();
+        machine.apply_entries(commands().take(7));
         machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
-        machine.apply(commands().skip(7).take(3)).await.unwrap();
+        machine.apply_entries(commands().skip(7).take(3));
     }
     let (mut machine, applied) = CatalogStateMachine::open(restarted.clone()).unwrap();
     assert_eq!(*applied.index.borrow(), 7);
     assert_eq!(applied.routing.borrow().version.0, 7);
-    machine.apply(commands().skip(7)).await.unwrap();
+    machine.apply_entries(commands().skip(7));
     assert_eq!(applied.routing.borrow().version.0, 19);
     let snapshot = machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
-    assert_eq!(String::from_utf8(*snapshot.snapshot), String::from_utf8(*expected.snapshot));
+    assert_eq!(String::from_utf8(snapshot.snapshot), String::from_utf8(expected.snapshot));
     assert_eq!(std::fs::read(restarted).unwrap(), std::fs::read(dir.path().join("at-once.json")).unwrap());
 }
 
@@ -205,11 +205,11 @@ async fn change_without_version_bump_is_published() {
     let (mut machine, applied) = CatalogStateMachine::open(dir.path().join("catalog.json")).unwrap();
     let (id, version) = (GroupId(2), CatalogVersion(2));
     let first_member = CatalogCommand::RegisterWorker(testing::member("w2", "g"));
-    machine.apply([entry(1, testing::init_replicated(4, 1, 2)), entry(2, first_member)]).await.unwrap();
+    machine.apply_entries([entry(1, testing::init_replicated(4, 1, 2)), entry(2, first_member)]);
     // A restore nonce detects a restored data directory. Recording one does not bump the version.
     let nonce = RestoreNonce { incarnation: Incarnation(1), count: 3, random: 9 };
     let change = ReplicationChange::RecordNonces { nonces: vec![(WorkerId(2), nonce)] };
-    machine.apply([entry(3, CatalogCommand::ChangeGroup { id, decided_at: version, change })]).await.unwrap();
+    machine.apply_entries([entry(3, CatalogCommand::ChangeGroup { id, decided_at: version, change })]);
     let routing = applied.routing.borrow().clone();
     let nonces = &routing.catalog.groups[&id].replication.as_ref().unwrap().restore_nonces;
     assert_eq!((routing.version, nonces.get(&WorkerId(2))), (version, Some(&nonce)));
@@ -219,11 +219,11 @@ async fn change_without_version_bump_is_published() {
 async fn unchanged_collection_publishes_no_routing_table() {
     let dir = tempfile::tempdir().unwrap();
     let (mut machine, mut applied) = CatalogStateMachine::open(dir.path().join("catalog.json")).unwrap();
-    machine.apply([entry(1, init())]).await.unwrap();
+    machine.apply_entries([entry(1, init())]);
     assert!(applied.routing.has_changed().unwrap());
     applied.routing.mark_unchanged();
     let (name, settings) = ("memory_entries".parse().unwrap(), CollectionSettings::initial_collection());
-    machine.apply([entry(2, CatalogCommand::PutCollection { name, settings })]).await.unwrap();
+    machine.apply_entries([entry(2, CatalogCommand::PutCollection { name, settings })]);
     assert!(!applied.routing.has_changed().unwrap());
     assert_eq!(*applied.index.borrow(), 2, "the applied index still advances");
 }
@@ -232,9 +232,9 @@ async fn unchanged_collection_publishes_no_routing_table() {
 async fn older_snapshot_does_not_replace_a_newer_one() {
     let dir = tempfile::tempdir().unwrap();
     let (mut machine, _) = CatalogStateMachine::open(dir.path().join("catalog.json")).unwrap();
-    machine.apply([entry(1, init())]).await.unwrap();
+    machine.apply_entries([entry(1, init())]);
     let mut slow = machine.get_snapshot_builder().await;
-    machine.apply([entry(2, add(2))]).await.unwrap();
+    machine.apply_entries([entry(2, add(2))]);
     machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
     slow.build_snapshot().await.unwrap();
     let current = machine.get_current_snapshot().await.unwrap().unwrap();
@@ -267,7 +267,7 @@ async fn force_new_cluster_skips_versions_and_terms() {
     // Version 4, plus the gap of 1,000,000, plus the skip command and the removal of coordinator 3.
     assert_eq!(routing.version, CatalogVersion(1_000_006));
     // The term is 7 plus the same gap.
-    let vote = log.read_vote().await.unwrap().unwrap();
+    let vote = log.vote().unwrap();
     let snapshot = machine.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!((vote, snapshot.meta.last_log_id.unwrap().leader_id), (Vote::new(1_000_007, 1), vote.leader_id));
 }

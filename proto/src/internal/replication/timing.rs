@@ -110,9 +110,9 @@ mod tests {
 
     /// Returns the longest time from a leader's last heartbeat to the start of an election. An
     /// openraft follower waits for the leader's Raft lease (the maximum election timeout), and then
-    /// for its own timeout. It checks both every 1.5 heartbeats.
+    /// for its own timeout.
     fn slowest_election_ms(timing: FailoverTiming) -> u64 {
-        2 * timing.election_timeout_ms().end + timing.heartbeat_ms() * 3 / 2
+        2 * timing.election_timeout_ms().end
     }
 
     #[test]
