@@ -314,12 +314,7 @@ fn join_at_punctuation(first: &str, gap: &str, second: &str) -> Option<String> {
 }
 
 fn truncate(word: &str) -> &str {
-    let mut end = word.len().min(MAX_WORD_BYTES);
-    while !word.is_char_boundary(end) {
-        end -= 1;
-    }
-
-    &word[..end]
+    &word[..word.floor_char_boundary(MAX_WORD_BYTES)]
 }
 
 /// Returns NLTK's stop words, which extend Snowball's. The languages that have none in PostgreSQL

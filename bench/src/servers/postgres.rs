@@ -15,7 +15,7 @@ use tokio_postgres::NoTls;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Allows for crash recovery after an import.
-const START_TIMEOUT: Duration = Duration::from_secs(600);
+const START_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// A running server. Dropping it stops the server.
 pub(crate) struct LocalPostgres {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 /// A bulk job fails if one call stays rate-limited for this long. Its quota is then probably used up.
-const RATE_LIMIT_TIMEOUT: Duration = Duration::from_secs(900);
+const RATE_LIMIT_TIMEOUT: Duration = Duration::from_mins(15);
 /// A bulk job fails if one call meets other temporary failures for this long.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -42,7 +42,7 @@ const QUERY_CACHE_BYTES: u64 = 32 * 1024 * 1024;
 /// Approximate size of a cached query apart from its vector's components.
 const QUERY_CACHE_OVERHEAD_BYTES: usize = 200;
 /// Bounds the time for which a query's vector is stale after an endpoint changes its model.
-const QUERY_CACHE_TTL: Duration = Duration::from_secs(3_600);
+const QUERY_CACHE_TTL: Duration = Duration::from_hours(1);
 
 /// The embedders that a coordinator's configuration defines.
 pub struct Embedders {

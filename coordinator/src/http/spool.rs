@@ -27,7 +27,7 @@ const FILE_COUNT: u64 = 32;
 const DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A writer waits for at most `GRACE_PERIOD`, plus the time that its bytes take at this rate.
 const MIN_BYTES_PER_SECOND: u64 = 4 * 1024 * 1024;
-const GRACE_PERIOD: Duration = Duration::from_secs(300);
+const GRACE_PERIOD: Duration = Duration::from_mins(5);
 
 /// The writing end of a spool. Dropping it ends the reader's input.
 pub(super) struct SpoolWriter {

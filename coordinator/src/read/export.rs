@@ -28,7 +28,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 /// Timeout for one page, including its retries. A page may have to scan past many expired rows.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
+const PAGE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Delay before a page is read again after a lack of capacity or memory.
 const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(200);
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Older estimates are not reported.
-const MAX_ESTIMATE_AGE: Duration = Duration::from_secs(3_600);
+const MAX_ESTIMATE_AGE: Duration = Duration::from_hours(1);
 
 /// The estimates of all collections.
 #[derive(Default)]

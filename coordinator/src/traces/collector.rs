@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 /// Timeout of one attempt to export a batch, including connecting.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time between two warnings about failed exports.
-const WARNING_INTERVAL: Duration = Duration::from_secs(300);
+const WARNING_INTERVAL: Duration = Duration::from_mins(5);
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
 /// Sends the SDK's requests on the Tokio runtime, because the SDK's own thread has none.

@@ -16,9 +16,9 @@ use atoll_proto::internal::archive::Stanza;
 use std::time::Duration;
 
 /// The interval for reading the repository and checking the schedule.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const CHECK_INTERVAL: Duration = Duration::from_mins(5);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
+const MAX_RETRY_DELAY: Duration = Duration::from_mins(10);
 /// pgBackRest rounds a backup's end down to a second. A backup is reported only after this delay,
 /// so that every later time is known to follow it.
 const END_ROUNDING_DELAY: Duration = Duration::from_secs(1);

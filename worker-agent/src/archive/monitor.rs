@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval while a heartbeat is being archived, because a restore point may wait for it.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// pgBackRest gives up on a network sooner, but not on a hung file system.
-const STALL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const STALL_TIMEOUT: Duration = Duration::from_mins(5);
 const MAX_ERROR_BYTES: u64 = 2048;
 
 struct WalMonitor<'a> {

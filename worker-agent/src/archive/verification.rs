@@ -16,7 +16,7 @@ use std::time::Duration;
 
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Each attempt may read most of the repository.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(6 * 60 * 60);
+const MAX_RETRY_DELAY: Duration = Duration::from_hours(6);
 
 /// Never returns. Cancelling kills a running verification.
 pub(super) async fn run(archiver: &Archiver, stanza: &Stanza) {

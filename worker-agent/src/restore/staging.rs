@@ -35,7 +35,7 @@ use std::time::Duration;
 const SOCKET_PORT: u16 = 1;
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Long enough for a checkpoint of all shared buffers.
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
+const STATEMENT_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The staging server's command line, which overrides the restored configuration files.
 const SERVER_SETTINGS: [&str; 14] = [

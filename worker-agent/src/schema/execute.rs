@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// The number of schemas that are provisioned concurrently, each over its own connection.
 const MAX_CONNECTIONS: usize = 2;
-pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const STATEMENT_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The result of executing a list of plans.
 #[derive(Debug)]

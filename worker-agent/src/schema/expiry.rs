@@ -20,7 +20,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// a busy table must not accumulate them for a whole interval.
 const BACKLOG_DELAY: Duration = Duration::from_secs(1);
 /// Interval for scanning each index from its start, which finds the rows that a cursor has skipped.
-const CURSOR_RESET_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const CURSOR_RESET_INTERVAL: Duration = Duration::from_mins(5);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the shard schemas in `desired`, plus the schema of the reference (unsharded)

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// A corrected problem is reported for this long.
-const CORRECTION_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+const CORRECTION_RETENTION: Duration = Duration::from_hours(24);
 /// Bounds the size of the agent's status when thousands of tables have the same problem.
 const MAX_REPORTED_ISSUES: usize = 50;
 

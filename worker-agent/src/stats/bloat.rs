@@ -17,7 +17,7 @@ const PAGE_BYTES: f64 = 8_192.0;
 /// A table is sampled again when its size or its rows have changed by a tenth.
 const RESAMPLE_DIVISOR: u64 = 10;
 /// After this time, any change is enough, because a few rows may hold most of the bytes.
-const RESAMPLE_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const RESAMPLE_INTERVAL: Duration = Duration::from_mins(5);
 /// A low estimate of a TOAST chunk's size. All but the last chunk of a value have about 2,000 bytes.
 const TOAST_CHUNK_BYTES: f64 = 1_500.0;
 /// The typical fill factor of a B-tree that has grown by random inserts.

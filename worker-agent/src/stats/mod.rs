@@ -41,7 +41,7 @@ const REQUEST_DELAY_FACTOR: u32 = 3;
 /// Each table lengthens the interval of the statements that must visit all tables or their files by this
 /// much. That keeps their load independent of the number of tables.
 const FULL_SCAN_INTERVAL_PER_TABLE: Duration = Duration::from_millis(250);
-const MAX_FULL_SCAN_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const MAX_FULL_SCAN_INTERVAL: Duration = Duration::from_mins(5);
 /// Up to this many tables, such statements cost too little to be delayed.
 const MAX_UNDELAYED_TABLES: usize = 40;
 

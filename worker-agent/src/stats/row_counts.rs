@@ -28,7 +28,7 @@ const MAX_EXACT_COUNT_ROWS: f64 = 1_000_000.0;
 const MAX_SMALL_TABLE_ROWS: u64 = 50_000;
 /// After this delay, any change triggers a recount. Less than 1 % of a table can be an entire large
 /// namespace, and no further writes may follow.
-const MAX_RECOUNT_DELAY: Duration = Duration::from_secs(5 * 60);
+const MAX_RECOUNT_DELAY: Duration = Duration::from_mins(5);
 /// A namespace below this fraction of its table has so few rows in ANALYZE's sample of 30,000 that
 /// its estimate is unreliable.
 const MIN_RELIABLE_FRACTION: f64 = 0.001;

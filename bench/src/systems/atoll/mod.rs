@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The limit on waiting for indexes whose status does not change.
-const INDEX_STALL_TIMEOUT: Duration = Duration::from_secs(1_800);
+const INDEX_STALL_TIMEOUT: Duration = Duration::from_mins(30);
 const CONCURRENT_DELETES: usize = 4;
 
 /// One collection of a running cluster.

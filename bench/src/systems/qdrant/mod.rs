@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The status can be green for a moment before the optimizers start, and between their steps.
 const GREEN_PERIOD: Duration = Duration::from_secs(2);
-const INDEX_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+const INDEX_TIMEOUT: Duration = Duration::from_hours(24);
 /// Qdrant's default size from which a segment gets an HNSW index.
 const INDEXING_THRESHOLD_KB: u32 = 10_000;
 /// Keeps a request below Qdrant's limit of 32 MB.

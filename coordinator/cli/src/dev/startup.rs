@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 /// Timeout for the startup, after any restore. Running `initdb` for many workers takes minutes on a busy
 /// machine.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
+const STARTUP_TIMEOUT: Duration = Duration::from_mins(5);
 /// Time that a restarted cluster waits for its remaining PostgreSQL servers once it is otherwise
 /// ready. The wait is bounded because the primary of a removed group never starts again.
 const POSTGRES_START_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 /// A connection that has been idle for this long is closed, unless it is the last idle one.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 /// A connection is replaced at this age, because its backend's memory grows with use.
-const CONNECTION_TTL: Duration = Duration::from_secs(30 * 60);
+const CONNECTION_TTL: Duration = Duration::from_mins(30);
 
 /// One eviction pass over a pool's idle connections, from the least recently used.
 #[derive(Debug)]

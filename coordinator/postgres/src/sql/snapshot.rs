@@ -24,7 +24,7 @@ use tokio_postgres::{Error, Row, RowStream, Statement};
 /// Timeout for the short steps of a backup, such as opening or committing its transaction.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for reading one table, and for the idle time between two tables.
-const TABLE_READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const TABLE_READ_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// An open `repeatable read` transaction. Dropping it before [`BackupSnapshot::end`] closes the
 /// connection.

@@ -58,7 +58,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for index builds, checksums and a catch-up, whose duration depends on the
 /// amount of data. When the command is sent again, the agent repeats only uncommitted work.
-const LONG_COMMAND_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
+const LONG_COMMAND_TIMEOUT: Duration = Duration::from_hours(6);
 /// Interval between checks of the agent's health during a long command.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 /// Timeout of a statement for one page of rows.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of a statement that may read a whole table.
-const SCAN_TIMEOUT: Duration = Duration::from_secs(1_800);
+const SCAN_TIMEOUT: Duration = Duration::from_mins(30);
 /// The longest pause between rounds while the job waits.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);

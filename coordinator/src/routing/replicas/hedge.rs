@@ -65,7 +65,7 @@ mod tests {
 
     const HEDGE_DELAY: Duration = Duration::from_millis(10);
     const STALL_TIMEOUT: Duration = Duration::from_millis(500);
-    const NEVER: Duration = Duration::from_secs(3_600);
+    const NEVER: Duration = Duration::from_hours(1);
 
     /// An attempt's duration in milliseconds, and its result.
     type ScriptedAttempt = (u64, Result<&'static str, &'static str>);

@@ -64,7 +64,7 @@ use tokio::time::Instant;
 /// Maximum number of rejected lines that the import's final report describes.
 const MAX_REPORTED_FAILURES: usize = 20;
 /// Timeout for one attempt to write a batch.
-pub(super) const BATCH_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const BATCH_TIMEOUT: Duration = Duration::from_mins(5);
 /// A batch is retried for this long after its first transient failure, which covers a worker
 /// restart.
 const WORKER_RETRY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -526,7 +526,7 @@ mod tests {
     #[test]
     fn stale_copy_timeout_grows_with_write_duration() {
         let timeout_after =
-            |elapsed| secondary_timeout(Duration::from_secs(300), Duration::from_secs(elapsed), true, false).as_secs();
+            |elapsed| secondary_timeout(Duration::from_mins(5), Duration::from_secs(elapsed), true, false).as_secs();
         assert_eq!((timeout_after(3), timeout_after(30)), (6, 20));
     }
 }

@@ -35,7 +35,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// its own schedule.
 const EXPIRY_MARGIN_WINDOW: Duration = Duration::from_secs(60);
 /// The interval at which copies are compared, to find the differences that an interrupted write leaves.
-const COMPARISON_INTERVAL: Duration = Duration::from_secs(3_600);
+const COMPARISON_INTERVAL: Duration = Duration::from_hours(1);
 /// A concurrent write causes a brief difference, so a copy is marked only after this many mismatches.
 const MAX_MISMATCHES: u32 = 3;
 /// The number of row digests that are read from each copy per page.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Exceeds the longest schedule, because a fault can hold up a job.
-const JOB_TIMEOUT: Duration = Duration::from_secs(720);
+const JOB_TIMEOUT: Duration = Duration::from_mins(12);
 /// One in this many jobs is a split.
 const JOBS_PER_SPLIT: usize = 5;
 

@@ -16,7 +16,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Exceeds the coordinators' default deadline.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Exceeds every fault and the recovery from it.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
+const WRITE_TIMEOUT: Duration = Duration::from_mins(10);
 const ENTRIES_PER_WRITE: usize = 4;
 const ENTRIES_PER_PAGE: usize = 250;
 

@@ -32,7 +32,7 @@ const ROWS_PER_IMPORT: usize = 2_000;
 const DISK_KIB_PER_ROW: usize = 12;
 const DISK_MIB_FOR_WAL: usize = 3_072;
 const MIN_RECALL: f64 = 0.95;
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(10);
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time in which the clients must detect a planted defect.

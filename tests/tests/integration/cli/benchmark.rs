@@ -17,7 +17,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::{Child, Command};
 
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_mins(5);
 const SHORT_RUN: &str = "--clients 2 --seconds 0.1 --warm-up 0";
 const SAMPLE_ROWS: usize = 4_900;
 

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::time::Duration;
 
 const MAX_STALENESS: Duration = Duration::from_secs(2);
-const LONG_STALENESS: Duration = Duration::from_secs(3_600);
+const LONG_STALENESS: Duration = Duration::from_hours(1);
 
 #[test]
 #[ignore = "is sensitive to load, and needs root; .ci/full runs it"]

@@ -15,7 +15,7 @@ const QUIET_GROWTH: f64 = 1.3;
 /// A segment is rewritten when it has more than one deleted row per this many live rows.
 const LIVE_ROWS_PER_DELETED: u64 = 4;
 /// A segment with any deleted row is rewritten at this age, so that deleted data leaves the disk.
-const MAX_AGE_WITH_DELETES: Duration = Duration::from_secs(24 * 60 * 60);
+const MAX_AGE_WITH_DELETES: Duration = Duration::from_hours(24);
 
 /// Whether a table is being written. Fewer segments make searches faster, and fewer merges make
 /// writes cheaper.

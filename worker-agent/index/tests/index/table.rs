@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 
-pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
+pub(crate) const HOUR: Duration = Duration::from_hours(1);
 
 /// An index and the rows that it should have. A clone is a snapshot of both.
 #[derive(Debug, Clone)]

@@ -32,9 +32,9 @@ const CATALOG_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after a failed step. It doubles with each failure, up to `MAX_RETRY_DELAY`.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(3_600);
+const MAX_RETRY_DELAY: Duration = Duration::from_hours(1);
 /// Builds use no parallel workers for this long after one has run out of `/dev/shm`.
-const PARALLEL_RETRY_DELAY: Duration = Duration::from_secs(3_600);
+const PARALLEL_RETRY_DELAY: Duration = Duration::from_hours(1);
 
 /// Maintains the HNSW indexes until `stop` is cancelled.
 pub async fn run(

@@ -35,7 +35,7 @@ const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// The delay between polls while a transaction that is older than the table's last change is running.
 const OPEN_TRANSACTION_POLL_DELAY: Duration = Duration::from_secs(60);
 /// The range of the random delay between the polls of a quiet table. They bound the age of its cursor.
-const QUIET_POLL_DELAYS: Range<Duration> = Duration::from_secs(30 * 60)..Duration::from_secs(60 * 60);
+const QUIET_POLL_DELAYS: Range<Duration> = Duration::from_mins(30)..Duration::from_hours(1);
 
 /// The state of one table's task.
 pub(super) struct TableTask {

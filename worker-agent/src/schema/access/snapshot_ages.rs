@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The limit for a login's transaction, and for a snapshot that several transactions share.
-pub(super) const MAX_SNAPSHOT_AGE: Duration = Duration::from_secs(5 * 60);
+pub(super) const MAX_SNAPSHOT_AGE: Duration = Duration::from_mins(5);
 /// A snapshot is forgotten after this absence. One check can miss it while it changes hands.
 const FORGET_DELAY: Duration = Duration::from_secs(30);
 

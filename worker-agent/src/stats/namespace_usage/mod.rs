@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// One statement counts all of a namespace's rows in a table.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// A table that was not polled for this long is scanned again, because its tombstones expire.
-const MAX_POLL_GAP: Duration = Duration::from_secs(10 * 60);
+const MAX_POLL_GAP: Duration = Duration::from_mins(10);
 
 type DesiredWatch = watch::Receiver<Option<Arc<DesiredState>>>;
 

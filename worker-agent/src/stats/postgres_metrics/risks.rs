@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 /// a vacuum by default.
 const MAX_ID_AGE: f64 = 500e6;
 /// A table may stay over its autovacuum threshold for this long.
-const VACUUM_STALL_THRESHOLD: Duration = Duration::from_secs(60 * 60);
+const VACUUM_STALL_THRESHOLD: Duration = Duration::from_hours(1);
 
 /// Derives issues from successive collections of the metrics.
 #[derive(Debug, Default)]

@@ -15,8 +15,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-pub(super) const DEFAULT_LIFETIME: Duration = Duration::from_secs(2 * 60 * 60);
-const MAX_LIFETIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+pub(super) const DEFAULT_LIFETIME: Duration = Duration::from_hours(2);
+const MAX_LIFETIME: Duration = Duration::from_hours(7 * 24);
 
 const PREFIX: &str = "atolljoin";
 const PEM_LINE_LENGTH: usize = 64;

@@ -8,7 +8,7 @@ pub(in crate::indexes::segments) const MIN_ROWS: u64 = 16_384;
 /// An update is due when the backlog reaches one row in this many. Searches scan the unlisted rows in full.
 const ROWS_PER_BACKLOG_ROW: u64 = 32;
 /// Changed lists are trained again at this age, so that all traces of deleted rows leave the disk.
-const MAX_AGE_WITH_CHANGES: Duration = Duration::from_secs(24 * 60 * 60);
+const MAX_AGE_WITH_CHANGES: Duration = Duration::from_hours(24);
 
 /// The state of one collection on this worker.
 #[derive(Debug, Clone, Copy)]

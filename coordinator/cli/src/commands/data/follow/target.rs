@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 /// The deadline of a get, a list or a delete.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// An import has no deadline at the coordinator, and may wait for an embedder.
-const IMPORT_TIMEOUT: Duration = Duration::from_secs(900);
+const IMPORT_TIMEOUT: Duration = Duration::from_mins(15);
 /// The number of entries per get. The coordinator holds a response in memory.
 const GET_ENTRIES: usize = 500;
 /// The number of rejected lines that the response to an import lists.

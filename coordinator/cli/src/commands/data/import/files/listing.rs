@@ -71,7 +71,7 @@ pub(super) fn list(arguments: &[&Path], options: ListOptions<'_>) -> Result<List
     listing.files.retain(|file| names.insert(Arc::clone(&file.name)));
 
     let family = |file: &SourceFile| file.format.map(Format::family);
-    if let Some([first, second]) = listing.files.windows(2).find(|pair| family(&pair[0]) != family(&pair[1])) {
+    if let Some([first, second]) = listing.files.array_windows().find(|[a, b]| family(a) != family(b)) {
         let message = format!("{} and {} have different formats; import them separately", first.name, second.name);
         return Err(CommandError::Usage(message));
     }
