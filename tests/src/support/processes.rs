@@ -10,12 +10,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Returns the path of a binary under test. It is next to the current executable, or one level up
-/// if that is a test executable in `deps/`.
+/// Returns the path of a binary under test. It is in the nearest directory above the current
+/// executable that has it, because Cargo keeps test executables in subdirectories of the profile's.
 pub fn binary_path(name: &str) -> PathBuf {
     let current_exe = std::env::current_exe().expect("failed to get the path of the current executable");
-    let found =
-        current_exe.ancestors().skip(1).take(2).map(|directory| directory.join(name)).find(|path| path.is_file());
+    let found = current_exe.ancestors().skip(1).map(|directory| directory.join(name)).find(|path| path.is_file());
     found.unwrap_or_else(|| {
         panic!("{name} not found near {}: run `cargo build --workspace` first", current_exe.display())
     })
