@@ -1,5 +1,6 @@
 //! Adds coordinators to the Raft group and removes them. The leader makes one change at a time. A
-//! follower forwards the request to the leader, at most one hop.
+//! follower forwards the request to the leader, at most one hop. A change adds or removes at most 1
+//! voter, so it is a single log entry, without joint consensus.
 //!
 //! **Joining.** A new coordinator first obtains an ID (`join`). Once its Raft is listening
 //! (`ready`), it becomes a learner, and after catching up, a voter. It stays a learner, and still
@@ -30,7 +31,7 @@ use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::join::{JOIN_PATH, JoinReady, JoinRequest, JoinResponse, READY_PATH};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use openraft::errors::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -234,7 +235,6 @@ impl CatalogNode {
             }
         };
 
-        self.finish_joint_consensus(deadline).await?;
         if self.voters().contains(&id.0) {
             return Ok(());
         }
@@ -396,12 +396,6 @@ impl CatalogNode {
         loop {
             sleep(RESUME_INTERVAL).await;
 
-            let change_guard = self.shared().membership_change.lock().await;
-            if let Err(error) = self.finish_joint_consensus(Instant::now() + RESUME_TIMEOUT).await {
-                tracing::debug!(%error, "failed to finish an interrupted voter change; will retry");
-            }
-            drop(change_guard);
-
             if let Some(id) = self.next_unfinished_removal()
                 && let Err(error) = Box::pin(self.clone().remove_as_leader(id, Instant::now() + RESUME_TIMEOUT)).await
             {
@@ -442,22 +436,6 @@ impl CatalogNode {
 
         let mut learners = membership.non_write_voter_ids().map(CoordinatorId);
         learners.find(|id| self.shared().peers.is_up(*id) && !self.is_demoted_for_removal(*id))
-    }
-
-    /// Leaves joint consensus, the intermediate step of a voter change in which every commit needs
-    /// a majority of both the old and the new voters. Adding an empty set of voters performs only
-    /// the second step.
-    async fn finish_joint_consensus(&self, deadline: Instant) -> Result<(), MembershipError> {
-        debug_assert!(self.is_membership_locked(), "membership changes are serialized");
-
-        if self.metrics().membership_config.membership().get_joint_config().len() < 2 {
-            return Ok(());
-        }
-
-        let no_op = ChangeMembers::AddVoterIds(BTreeSet::new());
-        change_with_retry(deadline, || self.raft().change_membership(no_op.clone(), true)).await?;
-        tracing::info!("finished an interrupted voter change");
-        Ok(())
     }
 
     /// Returns the Raft member that the catalog lists with this internal base URL.
@@ -536,8 +514,8 @@ impl From<ProposeError> for MembershipError {
 
 type ChangeResult<T> = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
-/// Applies a membership change, retrying until a quorum responds and the previous change has
-/// committed. That change may stem from a former leader or from a cancelled request.
+/// Applies a membership change, retrying until the previous change has committed. That change may
+/// stem from a former leader or from a cancelled request.
 async fn change_with_retry<T, F: Future<Output = ChangeResult<T>>>(
     deadline: Instant,
     change: impl Fn() -> F,
@@ -552,14 +530,10 @@ async fn change_with_retry<T, F: Future<Output = ChangeResult<T>>>(
             };
 
             match &error {
-                ClientWriteError::ForwardToLeader(forward) if forward.reason != ForwardReason::LeaseExpired => {
-                    return Err(MembershipError::NoLeader);
-                }
+                ClientWriteError::ForwardToLeader(_) => return Err(MembershipError::NoLeader),
                 // A later leader may still commit another node's copy of the entry.
                 ClientWriteError::LogEntryDiscarded(_) => return Err(MembershipError::Timeout),
-                ClientWriteError::ForwardToLeader(_)
-                | ClientWriteError::ChangeMembershipError(_)
-                | ClientWriteError::PreconditionFailed(_) => {
+                ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => {
                     tracing::debug!(%error, "the membership cannot be changed yet; will retry");
                     sleep(CHANGE_RETRY_DELAY).await;
                 }

@@ -2,6 +2,9 @@
 //!
 //! Every message names its target cluster and member, so that the receiver can reject a misdirected
 //! one. Raft itself would accept it.
+//!
+//! A member gets no heartbeats while log entries or a snapshot fail to reach it. A link with a wrong
+//! MTU passes only heartbeats, which would keep a leader in office that cannot commit anything.
 
 use super::types::{LogId, RaftMember, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use atoll_common::http::client::{CallError, InternalClient};
@@ -11,8 +14,9 @@ use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, SnapshotRe
 use openraft::{OptionalSend, RaftNetworkFactory};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -79,8 +83,9 @@ impl From<AppendResponse> for AppendResult<TypeConfig> {
 
 /// Creates a [`RaftPeerClient`] for each member.
 pub(super) struct HttpNetworkFactory {
-    pub(super) client: InternalClient,
-    pub(super) cluster_id: Arc<str>,
+    client: InternalClient,
+    cluster_id: Arc<str>,
+    stall_flags: BTreeMap<u64, StallFlag>,
 }
 
 /// Sends Raft RPCs to one member.
@@ -89,6 +94,40 @@ pub(super) struct RaftPeerClient {
     cluster_id: Arc<str>,
     target: u64,
     internal_url: String,
+    /// Whether this client sends only heartbeats.
+    is_for_heartbeats: bool,
+    stall_flag: StallFlag,
+}
+
+/// Set while log entries or a snapshot fail to reach a member. Raft then retries until the member
+/// responds. All clients of a member share one flag.
+#[derive(Clone, Default)]
+struct StallFlag(Arc<Mutex<Option<Delivery>>>);
+
+#[derive(Clone, Copy)]
+struct Delivery {
+    sent_at: Instant,
+    has_failed: bool,
+}
+
+impl StallFlag {
+    fn is_set(&self) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|latest| latest.has_failed)
+    }
+
+    /// Ignores a delivery that a later one has overtaken, because Raft does not retry it.
+    fn record(&self, delivery: Delivery) {
+        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if latest.is_none_or(|latest| latest.sent_at <= delivery.sent_at) {
+            *latest = Some(delivery);
+        }
+    }
+}
+
+impl HttpNetworkFactory {
+    pub(super) fn new(client: InternalClient, cluster_id: Arc<str>) -> Self {
+        Self { client, cluster_id, stall_flags: BTreeMap::new() }
+    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for HttpNetworkFactory {
@@ -100,7 +139,13 @@ impl RaftNetworkFactory<TypeConfig> for HttpNetworkFactory {
             cluster_id: self.cluster_id.clone(),
             target,
             internal_url: node.internal.clone(),
+            is_for_heartbeats: false,
+            stall_flag: self.stall_flags.entry(target).or_default().clone(),
         }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &RaftMember) -> RaftPeerClient {
+        RaftPeerClient { is_for_heartbeats: true, ..self.new_client(target, node).await }
     }
 }
 
@@ -120,7 +165,7 @@ impl RaftPeerClient {
         match response {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(Unreachable::new(&error).into()),
-            // The timeout has already caused a delay. `NetworkError` makes Raft retry immediately.
+            // The timeout has already caused a delay. `NetworkError` makes Raft retry at once, at first.
             Err(error @ CallError::Timeout { .. }) => Err(NetworkError::new(&error).into()),
             // Other errors occur quickly. `Unreachable` makes Raft back off, which avoids a busy
             // loop while a member is down.
@@ -137,8 +182,20 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        let response = self.send::<AppendResponse, RaftError<TypeConfig>>(APPEND_PATH, request, option.hard_ttl());
-        Ok(response.await?.into())
+        if self.is_for_heartbeats && self.stall_flag.is_set() {
+            return Err(Unreachable::from_string("log entries do not reach the coordinator").into());
+        }
+
+        let sent_at = Instant::now();
+        let has_entries = !request.entries.is_empty();
+        let response =
+            self.send::<AppendResponse, RaftError<TypeConfig>>(APPEND_PATH, request, option.hard_ttl()).await;
+
+        // Raft need not retry a request without entries, so its failure must not set the flag.
+        if !self.is_for_heartbeats && (has_entries || response.is_ok()) {
+            self.stall_flag.record(Delivery { sent_at, has_failed: response.is_err() });
+        }
+        Ok(response?.into())
     }
 
     async fn vote(
@@ -161,12 +218,16 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
             Err(error) => return Err(Unreachable::new(&error).into()),
         };
 
+        let sent_at = Instant::now();
         let message = SnapshotMessage { vote, meta: snapshot.meta, content };
         let request = self.send::<_, Fatal<TypeConfig>>(SNAPSHOT_PATH, message, option.hard_ttl());
-        tokio::select! {
-            closed = cancel => Err(closed.into()),
-            response = request => Ok(response?),
-        }
+        let response = tokio::select! {
+            closed = cancel => return Err(closed.into()),
+            response = request => response,
+        };
+
+        self.stall_flag.record(Delivery { sent_at, has_failed: response.is_err() });
+        Ok(response?)
     }
 
     fn backoff(&self) -> Option<Backoff> {

@@ -15,6 +15,7 @@ use atoll_proto::internal::catalog_history::TimelineId;
 use atoll_proto::internal::replication::FailoverTiming;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -189,13 +190,12 @@ impl CatalogNode {
         let routing = self.routing_table();
         let cluster = routing.catalog.cluster.as_ref();
 
-        // During joint consensus, report the old voters, because a majority of them is still
-        // required. An operator who already counted the new voter might stop one coordinator too
-        // many.
-        let voters = metrics.membership_config.membership().get_joint_config().first();
+        // Report only committed voters. An operator who already counted a new voter might stop one
+        // coordinator too many.
+        let voters: BTreeSet<u64> = metrics.committed_membership_config.voter_ids().collect();
         let versions = self.coordinator_versions();
         let coordinators = routing.catalog.coordinators.iter().map(|(id, coordinator)| {
-            let is_voter = voters.is_some_and(|voters| voters.contains(&id.0));
+            let is_voter = voters.contains(&id.0);
             let role = if is_voter { "voter" } else { "learner" };
             CoordinatorInfo {
                 id: *id,

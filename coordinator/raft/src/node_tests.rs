@@ -7,7 +7,7 @@
 use super::network::{AppendResponse, RpcEnvelope};
 use super::storage::identity::CoordinatorIdentity;
 use super::storage::log_store::LogStore;
-use super::types::{Entry, LeaderId, LogId, RaftMember, RaftMetrics, TypeConfig, Vote};
+use super::types::{Entry, LeaderId, LogId, RaftMember, TypeConfig, Vote};
 use super::{
     APPEND_PATH, CatalogNode, FirstStart, ForwardedCommand, HEALTH_PATH, MembershipError, PROPOSE_PATH, PeerHealth,
     ProposeError, REMOVE_PATH, RaftSettings, RequestOrigin, VOTE_PATH,
@@ -28,10 +28,10 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -78,12 +78,18 @@ async fn start_with_joiner(dir: &Path, joiner: &TcpListener) -> (CatalogNode, Co
     (node, id)
 }
 
+fn parse_append(body: &str) -> AppendEntriesRequest<TypeConfig> {
+    serde_json::from_str::<RpcEnvelope<_>>(body).unwrap().message
+}
+
+/// Returns the response of a member that has stored the request's entries.
+fn accept(request: &AppendEntriesRequest<TypeConfig>) -> String {
+    json!({"Ok": AppendResponse::Accepted(request.last_log_id())}).to_string()
+}
+
 /// Returns a fake peer that accepts every `AppendEntries` request.
 fn accepting_peer() -> Router {
-    let append = |body: String| async move {
-        let request: RpcEnvelope<AppendEntriesRequest<TypeConfig>> = serde_json::from_str(&body).unwrap();
-        json!({"Ok": AppendResponse::Accepted(request.message.last_log_id())}).to_string()
-    };
+    let append = |body: String| async move { accept(&parse_append(&body)) };
     Router::new().route(APPEND_PATH, post(append))
 }
 
@@ -120,21 +126,34 @@ async fn propose_to(response: (StatusCode, String)) -> (ProposeError, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn interrupted_joint_consensus_is_finished() {
+async fn leader_loses_its_quorum_while_only_heartbeats_arrive() {
     let dir = tempfile::tempdir().unwrap();
-    let single_voter = BTreeSet::from([1]);
-    let node =
-        start(dir.path(), 1, Vote::new(1, 1), vec![single_voter.clone(), single_voter.clone()], "http://127.0.0.1:1")
-            .await;
-    node.propose(testing::init(12, 1), Instant::now() + TEST_TIMEOUT).await.unwrap();
-    let voters = || node.metrics().membership_config.membership().get_joint_config().clone();
-    assert_eq!(voters().len(), 2);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (node, id) = start_with_joiner(dir.path(), &listener).await;
+    let deadline = Instant::now() + TEST_TIMEOUT;
 
-    node.add_coordinator(CoordinatorId(1), RequestOrigin::Direct, Instant::now() + TEST_TIMEOUT).await.unwrap();
-    let mut metrics = node.raft().metrics();
-    let finished = metrics.wait_until(|metrics| metrics.membership_config.membership().get_joint_config().len() == 1);
-    assert!(timeout(TEST_TIMEOUT, finished).await.is_ok());
-    assert_eq!(voters(), [single_voter]);
+    let drops_entries = Arc::new(AtomicBool::new(false));
+    let is_dropping = drops_entries.clone();
+    let append = move |body: String| async move {
+        let request = parse_append(&body);
+        if is_dropping.load(Ordering::Relaxed) && !request.entries.is_empty() {
+            std::future::pending::<()>().await;
+        }
+        accept(&request)
+    };
+    tokio::spawn(async move { axum::serve(listener, Router::new().route(APPEND_PATH, post(append))).await.unwrap() });
+    node.add_coordinator(id, RequestOrigin::Direct, deadline).await.unwrap();
+
+    drops_entries.store(true, Ordering::Relaxed);
+    let proposer = node.clone();
+    let proposal = tokio::spawn(async move { proposer.propose(CatalogCommand::CatchUp, deadline).await });
+    while node.is_effective_leader() {
+        assert!(Instant::now() < deadline, "heartbeats kept a leader in office that cannot commit");
+        sleep(Duration::from_millis(50)).await;
+    }
+
+    drops_entries.store(false, Ordering::Relaxed);
+    proposal.await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -225,7 +244,7 @@ async fn learner_is_promoted_when_below_voter_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_voter_is_reported_as_learner_during_joint_consensus() {
+async fn new_voter_is_reported_as_learner_until_its_promotion_commits() {
     let dir = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (node, id) = start_with_joiner(dir.path(), &listener).await;
@@ -234,16 +253,18 @@ async fn new_voter_is_reported_as_learner_during_joint_consensus() {
     node.raft().add_learner(id.0, member, false).await.unwrap();
     let role = || node.cluster_info().coordinators.into_iter().find(|coordinator| coordinator.id == id).unwrap().role;
 
-    // The peer is not serving yet, so the change stays in joint consensus.
+    // The peer is not serving yet, so the change cannot commit.
     let raft = node.raft().clone();
     tokio::spawn(async move { raft.change_membership([1, id.0], true).await });
     let mut metrics = node.raft().metrics();
-    let config_count = |metrics: &RaftMetrics| metrics.membership_config.membership().get_joint_config().len();
-    assert!(timeout(TEST_TIMEOUT, metrics.wait_until(|metrics| config_count(metrics) == 2)).await.is_ok());
+    let is_appended = metrics.wait_until(|metrics| metrics.membership_config.voter_ids().count() == 2);
+    assert!(timeout(TEST_TIMEOUT, is_appended).await.is_ok());
+    assert_eq!(node.metrics().membership_config.get_joint_config().len(), 1, "no joint consensus is needed");
     assert_eq!(role(), "learner");
 
     tokio::spawn(async move { axum::serve(listener, accepting_peer()).await.unwrap() });
-    assert!(timeout(TEST_TIMEOUT, metrics.wait_until(|metrics| config_count(metrics) == 1)).await.is_ok());
+    let is_committed = metrics.wait_until(|metrics| metrics.committed_membership_config.voter_ids().count() == 2);
+    assert!(timeout(TEST_TIMEOUT, is_committed).await.is_ok());
     assert_eq!(role(), "voter");
 }
 

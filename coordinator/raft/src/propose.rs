@@ -146,8 +146,8 @@ impl CatalogNode {
     ///
     /// # Errors
     ///
-    /// Returns [`ProposeError::NoLeader`] if this coordinator is not the leader. The command is not
-    /// forwarded again; the follower retries instead.
+    /// Returns [`ProposeError::NoLeader`] if this coordinator is not the leader, or has lost its quorum.
+    /// The command is not forwarded again; the follower retries instead.
     pub async fn propose_forwarded(&self, forwarded: ForwardedCommand) -> Result<CommittedCommand, ProposeError> {
         if forwarded.envelope.format > FORMAT {
             // The command might parse, but once in the log it would abort every coordinator that
@@ -165,7 +165,7 @@ impl CatalogNode {
     ///
     /// # Errors
     ///
-    /// Returns [`ProposeError::NoLeader`] if this coordinator is not the leader, or is deposed meanwhile.
+    /// Returns [`ProposeError::NoLeader`] if this coordinator is not the leader, or has lost its quorum.
     pub async fn propose_as_leader(
         &self,
         command: CatalogCommand,

@@ -285,7 +285,7 @@ impl CatalogNode {
         tracing::info!(%id, cluster_id = identity.cluster_id, "starting Raft");
 
         let cluster_id: Arc<str> = identity.cluster_id.into();
-        let network = HttpNetworkFactory { client: client.clone(), cluster_id: cluster_id.clone() };
+        let network = HttpNetworkFactory::new(client.clone(), cluster_id.clone());
         let flush_timer = log.flush_timer();
         let raft = Raft::new(id.0, Arc::new(raft_config(timing)), network, log, state_machine)
             .await
@@ -387,9 +387,8 @@ impl RaftStorage {
             return Err(RaftStartError::LogMissing { path: data_dir.to_path_buf(), id: identity.id });
         }
 
-        let (mut log, log_writer) = LogStore::open(&log_path)?;
+        let (log, log_writer) = LogStore::open(&log_path)?;
         let (state_machine, applied) = CatalogStateMachine::open(data_dir.join("catalog.json"))?;
-        log.defer_purges_to_snapshot(state_machine.watch_snapshot_log_id());
 
         Ok(Self { log, log_writer, state_machine, applied })
     }

@@ -20,7 +20,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock, mpsc};
 use std::thread::JoinHandle;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 /// Format version of the log file. A file with a higher version is rejected.
 const LOG_FORMAT: u32 = 1;
@@ -68,8 +68,6 @@ pub(crate) struct LogStore {
     memory: Arc<RwLock<InMemoryLog>>,
     writes: mpsc::Sender<LogWrite>,
     flush_timer: FlushTimer,
-    /// The last entry in the snapshot on disk. If set, purges wait for the snapshot to cover them.
-    snapshot_log_id: Option<watch::Receiver<Option<LogId>>>,
 }
 
 /// Read-only log access for replication. Holds no sender, so that the writer thread exits when
@@ -105,18 +103,12 @@ impl LogStore {
         let (writes, thread) =
             log_writer::start(database, directory, flush_timer.clone()).map_err(OpenLogError::Writer)?;
 
-        let store = Self { memory: Arc::new(RwLock::new(memory)), writes, flush_timer, snapshot_log_id: None };
+        let store = Self { memory: Arc::new(RwLock::new(memory)), writes, flush_timer };
         Ok((store, thread))
     }
 
     pub(crate) fn flush_timer(&self) -> FlushTimer {
         self.flush_timer.clone()
-    }
-
-    /// Makes each purge wait until the snapshot on disk covers it. openraft purges the log as soon
-    /// as it hands a received snapshot to the state machine, which may not have persisted it yet.
-    pub(crate) fn defer_purges_to_snapshot(&mut self, snapshot_log_id: watch::Receiver<Option<LogId>>) {
-        self.snapshot_log_id = Some(snapshot_log_id);
     }
 
     /// Returns true if no vote or entry has ever been written.
@@ -297,12 +289,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        if let Some(snapshot_log_id) = &mut self.snapshot_log_id {
-            let written = snapshot_log_id.wait_for(|last| *last >= Some(log_id)).await;
-            // The wait fails only if the state machine was dropped.
-            written.map_err(io::Error::other)?;
-        }
-
         {
             let mut memory = self.memory.write().expect(UNPOISONED);
             memory.entries = memory.entries.split_off(&(log_id.index + 1));

@@ -2,13 +2,12 @@
 //! catalog, the ID of the last log entry applied to it, and the membership.
 
 use super::FILE_MODE;
-use crate::types::{LogId, SnapshotMeta};
+use crate::types::SnapshotMeta;
 use atoll_common::fs::write_atomically;
 use atoll_core::catalog::{Catalog, FORMAT};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::sync::Mutex;
-use tokio::sync::watch;
 
 /// The reason why a snapshot could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -65,8 +64,6 @@ pub(crate) struct SnapshotFile {
     /// The latest snapshot's metadata and bytes. Never locked during I/O: the state machine reads
     /// it to send a snapshot to a peer, and cannot apply log entries while it waits.
     current: Mutex<Option<(SnapshotMeta, Vec<u8>)>>,
-    /// The last log entry that the file covers.
-    last_log_id: watch::Sender<Option<LogId>>,
 }
 
 const UNPOISONED: &str = "no code panics while holding this lock";
@@ -83,8 +80,7 @@ impl SnapshotFile {
             Err(source) => return Err(ReadSnapshotError::Io { path, source }),
         };
 
-        let last_log_id = watch::Sender::new(content.as_ref().and_then(|content| content.meta.last_log_id));
-        let file = Self { path, write_lock: Mutex::new(()), current: Mutex::new(current), last_log_id };
+        let file = Self { path, write_lock: Mutex::new(()), current: Mutex::new(current) };
         Ok((file, content))
     }
 
@@ -93,23 +89,17 @@ impl SnapshotFile {
         self.current.lock().expect(UNPOISONED).clone()
     }
 
-    /// Subscribes to the ID of the last log entry that the file covers.
-    pub(crate) fn watch_last_log_id(&self) -> watch::Receiver<Option<LogId>> {
-        self.last_log_id.subscribe()
-    }
-
     /// Replaces the file unless it already holds a newer snapshot. Blocks until the write is
     /// durable.
     pub(crate) fn replace(&self, meta: SnapshotMeta, bytes: Vec<u8>) -> std::io::Result<()> {
         let _write_guard = self.write_lock.lock().expect(UNPOISONED);
-        let last = meta.last_log_id;
-        if *self.last_log_id.borrow() > last {
+        let stored_log_id = self.current.lock().expect(UNPOISONED).as_ref().and_then(|(meta, _)| meta.last_log_id);
+        if stored_log_id > meta.last_log_id {
             return Ok(());
         }
 
         write_atomically(&self.path, &bytes, FILE_MODE)?;
         *self.current.lock().expect(UNPOISONED) = Some((meta, bytes));
-        self.last_log_id.send_replace(last);
         Ok(())
     }
 }

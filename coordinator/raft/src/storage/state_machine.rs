@@ -82,11 +82,6 @@ impl CatalogStateMachine {
         Arc::make_mut(&mut self.applied.catalog).coordinators.insert(id, coordinator);
     }
 
-    /// Subscribes to the ID of the last log entry that the snapshot on disk covers.
-    pub(crate) fn watch_snapshot_log_id(&self) -> watch::Receiver<Option<LogId>> {
-        self.snapshots.watch_last_log_id()
-    }
-
     /// Applies the entries, publishes the result, and returns one outcome per entry.
     pub(crate) fn apply_entries(&mut self, entries: impl IntoIterator<Item = Entry>) -> Vec<CommandOutcome> {
         let mut outcomes = Vec::new();

@@ -11,7 +11,6 @@ use atoll_core::catalog::{CatalogCommand, CommandEnvelope, testing};
 use atoll_core::failover::ReplicationChange;
 use atoll_proto::internal::replication::{Incarnation, RestoreNonce};
 use atoll_proto::{CatalogVersion, CollectionSettings, CoordinatorId, GroupId, WorkerId};
-use futures::FutureExt;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder, StorageError};
@@ -82,37 +81,6 @@ async fn log_state_survives_a_restart() {
     assert_eq!((state.last_purged_log_id, state.last_log_id), (Some(log_id(2)), Some(log_id(7))));
     let entries = log.get_log_reader().await.try_get_log_entries(0..100).await.unwrap();
     assert_eq!(entries, (3..=7).map(|index| entry(index, add(index))).collect::<Vec<_>>());
-}
-
-#[tokio::test]
-async fn purge_waits_until_the_snapshot_is_durable() {
-    let dir = tempfile::tempdir().unwrap();
-    let (path, snapshot) = (dir.path().join("raft.redb"), dir.path().join("catalog.json"));
-    let received = {
-        let (mut leader, _) = CatalogStateMachine::open(dir.path().join("leader.json")).unwrap();
-        leader.apply_entries([entry(1, init()), entry(2, add(2))]);
-        leader.get_snapshot_builder().await.build_snapshot().await.unwrap()
-    };
-    let last = log_id(2);
-    {
-        let (mut log, writer) = LogStore::open(&path).unwrap();
-        let (machine, _) = CatalogStateMachine::open(snapshot.clone()).unwrap();
-        log.defer_purges_to_snapshot(machine.watch_snapshot_log_id());
-        assert!(log.purge(last).now_or_never().is_none(), "the purge must wait for the snapshot");
-        drop((log, machine));
-        writer.join().unwrap();
-    }
-    let (mut log, writer) = LogStore::open(&path).unwrap();
-    assert_eq!(log.purged(), None, "an interrupted purge leaves the log unchanged");
-    let (mut machine, _) = CatalogStateMachine::open(snapshot).unwrap();
-    log.defer_purges_to_snapshot(machine.watch_snapshot_log_id());
-    let (purged, installed) =
-        tokio::join!(log.purge(last), machine.install_snapshot(&received.meta, received.snapshot));
-    purged.unwrap();
-    installed.unwrap();
-    assert_eq!(log.purged(), Some(last));
-    drop((log, machine));
-    writer.join().unwrap();
 }
 
 #[test]

@@ -52,6 +52,29 @@ fn leader_reports_its_links_and_relays_a_move() {
 
 #[test]
 #[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
+fn leader_whose_large_log_entries_reach_no_follower_is_replaced() {
+    fixture::run(ClusterOptions::new("network_leader_entries_mtu"), async |fixture| {
+        let leader = fixture.cluster.leader().await;
+        let [first, second] = peers_of(leader).map(coordinator_name);
+        fixture.network.drop_between(&[&coordinator_name(leader)], &[&first, &second], Packets::Large);
+
+        // Concurrent changes share one large message. The old leader's responses do not matter.
+        let settings = json!({"dimensions": 2});
+        let old_leader = fixture.cluster.client_for(leader);
+        join_all((0..12).map(async |number| old_leader.put(&format!("/v1/collections/m{number}"), &settings).await))
+            .await;
+
+        let follower = fixture.cluster.client_for(peers_of(leader)[0]);
+        poll::until("a change to commit", TIMEOUT, async || {
+            let response = follower.put("/v1/collections/later", &settings).await;
+            if response.status < 300 { Ok(()) } else { Err(response.text()) }
+        })
+        .await;
+    });
+}
+
+#[test]
+#[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
 fn follower_that_receives_only_heartbeats_is_reported_and_not_ready() {
     fixture::run(ClusterOptions::new("network_follower_mtu"), async |fixture| {
         let leader = fixture.cluster.leader().await;
