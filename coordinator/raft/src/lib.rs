@@ -44,3 +44,7 @@ pub use start::{FirstStart, RaftSettings, RaftStartError};
 pub use storage::identity::IdentityFileError;
 pub use storage::log_store::OpenLogError;
 pub use storage::snapshot_file::ReadSnapshotError;
+
+/// The default `RUST_LOG` directives for openraft. Its core warns about late messages, which are
+/// harmless and occur even in a first start.
+pub const LOG_DIRECTIVES: &str = "openraft=warn,openraft::core::raft_core=error";

@@ -398,5 +398,5 @@ fn with_audit(directives: &str) -> String {
 pub fn log_filter() -> EnvFilter {
     let directives = std::env::var(EnvFilter::DEFAULT_ENV).unwrap_or_default();
     let custom = if directives.is_empty() { None } else { EnvFilter::try_new(with_audit(&directives)).ok() };
-    custom.unwrap_or_else(|| EnvFilter::new("info,openraft=warn,deadpool=error,rmcp=error"))
+    custom.unwrap_or_else(|| EnvFilter::new(format!("info,{},deadpool=error,rmcp=error", atoll_raft::LOG_DIRECTIVES)))
 }

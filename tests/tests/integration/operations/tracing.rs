@@ -36,7 +36,7 @@ async fn sampled_requests_export_a_span_for_each_phase_and_worker() {
         .env("ATOLL__TRACING__SAMPLE_RATIO", "0")
         // Only the shutdown exports, so the spans are then known to be complete.
         .env("OTEL_BSP_SCHEDULE_DELAY", "3600000")
-        .env("RUST_LOG", "info,openraft=warn,deadpool=error,atoll_coordinator::http::middleware=debug");
+        .env("RUST_LOG", "info,openraft=error,deadpool=error,atoll_coordinator::http::middleware=debug");
     let mut cluster = Cluster::start(options).await;
     let client = cluster.client();
     quantized::create(&client).await;
