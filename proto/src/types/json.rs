@@ -1,17 +1,20 @@
 //! Safe deserialization of untrusted JSON values.
 //!
-//! `serde_json`'s [`Value`] treats an object whose first key is `$serde_json::private::RawValue` as
-//! JSON embedded in a string, and parses that string with a fresh recursion limit. A client could
-//! use this to have its metadata altered, or to overflow the stack with a 500 KB request. All
-//! client-supplied values must therefore be deserialized through [`PlainJson`].
+//! `serde_json` gives an object whose first key is [`RESERVED_KEY`] a special meaning. A [`Value`]
+//! parses the key's string as JSON with a fresh recursion limit, so a 500 KB request could overflow
+//! the stack. A `RawValue` cannot hold such an object, so a row that stored one could not be read.
+//! All client-supplied values must therefore be deserialized through [`PlainJson`].
 
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::map::Entry;
 use serde_json::{Map, Value};
 use std::fmt;
 
+/// The only key that metadata and filters must not have.
+pub const RESERVED_KEY: &str = "$serde_json::private::RawValue";
+
 /// A JSON value or object that is deserialized without giving any key a special meaning. A
-/// duplicate key is an error.
+/// duplicate key is an error, and so is [`RESERVED_KEY`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlainJson<T>(pub T);
 
@@ -57,6 +60,11 @@ pub(crate) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
     Ok(list.map(|list| list.into_iter().map(|PlainJson(value)| value).collect()))
 }
 
+/// Returns the message for a client if `name` is [`RESERVED_KEY`].
+pub(crate) fn check_key(name: &str) -> Result<(), String> {
+    if name == RESERVED_KEY { Err(format!("the key `{RESERVED_KEY}` is reserved; rename it")) } else { Ok(()) }
+}
+
 struct PlainObjectVisitor;
 
 impl<'de> Visitor<'de> for PlainObjectVisitor {
@@ -68,8 +76,11 @@ impl<'de> Visitor<'de> for PlainObjectVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
         let mut object = Map::new();
-        while let Some((name, PlainJson(value))) = members.next_entry()? {
-            match object.entry::<String>(name) {
+        while let Some(name) = members.next_key::<String>()? {
+            check_key(&name).map_err(A::Error::custom)?;
+
+            let PlainJson(value) = members.next_value()?;
+            match object.entry(name) {
                 Entry::Vacant(member) => member.insert(value),
                 Entry::Occupied(member) => return Err(A::Error::custom(format!("duplicate key `{}`", member.key()))),
             };
@@ -131,10 +142,7 @@ mod tests {
     use super::*;
     use crate::api::entry::{EntryBody, EntryPatch, NewEntry};
     use crate::api::filter::FilterClause;
-    use serde::Serialize;
     use serde::de::DeserializeOwned;
-
-    const RAW_VALUE_OBJECT: &str = r#"{"$serde_json::private::RawValue":"[1]"}"#;
 
     #[test]
     fn ordinary_values_parse_like_serde_json() {
@@ -146,19 +154,23 @@ mod tests {
     }
 
     #[test]
-    fn raw_value_key_is_literal_in_all_client_fields() {
-        fn assert_preserved<T: DeserializeOwned + Serialize>(text: &str) {
-            let parsed: T = serde_json::from_str(&text.replace('?', RAW_VALUE_OBJECT)).unwrap();
-            assert!(serde_json::to_string(&parsed).unwrap().contains(RAW_VALUE_OBJECT), "{text}");
+    fn reserved_key_is_rejected_in_all_client_fields() {
+        fn assert_rejected<T: DeserializeOwned>(text: &str) {
+            for object in
+                [r#"{"$serde_json::private::RawValue":"[1]"}"#, r#"{"a":1,"\u0024serde_json::private::RawValue":1}"#]
+            {
+                let error = serde_json::from_str::<T>(&text.replace('?', object)).err().unwrap();
+                assert!(error.to_string().contains("is reserved"), "{text}: {error}");
+            }
         }
-        assert_preserved::<NewEntry>(r#"{"namespace":"n","key":"k","metadata":{"a":[?]}}"#);
-        assert_preserved::<EntryBody>(r#"{"metadata":{"a":{"b":?}}}"#);
-        assert_preserved::<EntryPatch>(r#"{"metadata":{"a":?}}"#);
+        assert_rejected::<NewEntry>(r#"{"namespace":"n","key":"k","metadata":{"a":[?]}}"#);
+        assert_rejected::<EntryBody>(r#"{"metadata":{"a":{"b":?}}}"#);
+        assert_rejected::<EntryPatch>(r#"{"metadata":{"a":?}}"#);
         for operator in ["eq", "ne", "in", "not_in", "any", "all"] {
-            assert_preserved::<FilterClause>(&format!(r#"{{"{operator}":[?]}}"#));
+            assert_rejected::<FilterClause>(&format!(r#"{{"{operator}":[?]}}"#));
         }
         for bound in ["gt", "gte", "lt", "lte"] {
-            assert_preserved::<FilterClause>(&format!(r#"{{"range":{{"{bound}":?}}}}"#));
+            assert_rejected::<FilterClause>(&format!(r#"{{"range":{{"{bound}":?}}}}"#));
         }
     }
 }

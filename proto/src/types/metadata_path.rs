@@ -43,6 +43,7 @@ pub fn parse_path(field: &str) -> Result<MetadataPath, String> {
         if name.contains('\0') {
             return Err("a path must not contain NUL".to_owned());
         }
+        super::json::check_key(&name)?;
         path.push(PathSegment::Member(name));
         rest = after_name;
 
@@ -110,6 +111,7 @@ mod tests {
         for path in ["", "a.", "a..b", "[]", "a[0]", "a[]b", "\"a", "\"a\"b", "a\"b\"", r#""\u0000""#, &too_long] {
             assert!(parse_path(&format!("metadata.{path}")).is_err(), "{path}");
         }
+        assert!(parse_path(&format!("metadata.a.{}", crate::types::json::RESERVED_KEY)).is_err());
         assert!(parse_path("tags").is_err());
     }
 }

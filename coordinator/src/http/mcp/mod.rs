@@ -50,9 +50,6 @@ use tools::ERROR_TAIL_CHARS;
 /// The endpoint's path.
 pub(super) const MCP_PATH: &str = "/mcp";
 
-/// `serde_json` parses the string under this key as JSON, with a new recursion limit.
-const EMBEDDED_JSON_KEY: &str = "$serde_json::private::RawValue";
-
 /// rmcp and the tool hold up to this many parsed copies of a message at a time.
 const MESSAGE_COPIES: usize = 4;
 
@@ -113,21 +110,8 @@ async fn serve(
 /// [`PlainJson`].
 fn check_message(json: &[u8]) -> Result<(), Box<Problem>> {
     let describe = |error| json_input::describe_error::<PlainJson<Value>>(json, &error, ERROR_TAIL_CHARS);
-    let PlainJson::<Value>(message) = serde_json::from_slice(json).map_err(describe)?;
-
-    if has_embedded_json(&message) {
-        let detail = format!("an MCP message must not contain the key {EMBEDDED_JSON_KEY}; rename it");
-        return Err(Box::new(Problem::invalid("", detail)));
-    }
+    serde_json::from_slice::<PlainJson<Value>>(json).map_err(describe)?;
     Ok(())
-}
-
-fn has_embedded_json(value: &Value) -> bool {
-    match value {
-        Value::Object(members) => members.contains_key(EMBEDDED_JSON_KEY) || members.values().any(has_embedded_json),
-        Value::Array(values) => values.iter().any(has_embedded_json),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => false,
-    }
 }
 
 /// Serves MCP requests. rmcp uses a separate clone for each request.

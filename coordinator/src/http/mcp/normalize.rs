@@ -4,8 +4,8 @@
 //! reject. In particular, an unknown argument is never dropped and a text is never split, so a
 //! call cannot select more memories than its arguments state.
 
+use super::MESSAGE_COPIES;
 use super::api_client::ToolResult;
-use super::{EMBEDDED_JSON_KEY, MESSAGE_COPIES, has_embedded_json};
 use crate::routing::error::RequestError;
 use crate::write::json_size::estimate_value_bytes;
 use atoll_fairness::memory::Reservation;
@@ -164,9 +164,6 @@ fn parse_json(text: &str, pointer: &str) -> ToolResult<Value> {
 
     let parsed = serde_json::from_str::<PlainJson<Value>>(text);
     let PlainJson(value) = parsed.map_err(|error| invalid(format!("expected a JSON list or object: {error}")))?;
-    if has_embedded_json(&value) {
-        return Err(invalid(format!("an argument must not contain the key {EMBEDDED_JSON_KEY}; rename it")));
-    }
     if value.is_object() && !exact_number::is_exact_object(text.as_bytes()) {
         return Err(invalid(INEXACT_NUMBER.to_owned()));
     }
@@ -258,7 +255,7 @@ mod tests {
             "{'a': 1}".to_owned(),
             r#"{"a":1,"a":2}"#.to_owned(),
             r#"{"a":123456789012345678901234567890}"#.to_owned(),
-            format!(r#"{{"a":{{"{EMBEDDED_JSON_KEY}":"1"}}}}"#),
+            format!(r#"{{"a":{{"{}":"1"}}}}"#, atoll_proto::types::json::RESERVED_KEY),
             "[".repeat(1_000),
         ] {
             let problem = normalized::<StoreArguments>(json!({"metadata": metadata})).unwrap_err();

@@ -1,5 +1,5 @@
-//! Verifies that every write rejects metadata that is nested too deeply, and that every interface
-//! can read the metadata that is accepted.
+//! Verifies that every write rejects metadata that is nested too deeply or has the reserved key,
+//! and that every interface can read the metadata that is accepted.
 
 #![allow(clippy::unwrap_used)]
 
@@ -20,12 +20,17 @@ async fn accepted_metadata_is_readable_and_deeper_nesting_is_rejected() {
     client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
 
     check_reads(&client, "deepest", &nested_objects(MAX_DEPTH)).await;
-    check_reads(&client, "embedded", &format!(r#"{{"a":{{"{EMBEDDED_JSON_KEY}":"not JSON"}}}}"#)).await;
     // The JSON parser has its own limit of 128 levels.
     for depth in [MAX_DEPTH + 1, 126, 1_000] {
-        check_writes_are_rejected(&client, &nested_objects(depth)).await;
-        check_writes_are_rejected(&client, &nested_arrays(depth)).await;
+        check_writes_are_rejected(&client, &nested_objects(depth), "nested").await;
+        check_writes_are_rejected(&client, &nested_arrays(depth), "nested").await;
     }
+    for metadata in
+        [format!(r#"{{"{EMBEDDED_JSON_KEY}":"1"}}"#), format!(r#"{{"a":[{{"b":1,"{EMBEDDED_JSON_KEY}":1}}]}}"#)]
+    {
+        check_writes_are_rejected(&client, &metadata, "reserved").await;
+    }
+    check_filters_with_the_reserved_key_are_rejected(&client).await;
     check_deep_filter_is_rejected(&client).await;
     check_mcp_arguments_are_rejected(&client).await;
 
@@ -70,7 +75,7 @@ async fn check_reads(client: &TestClient, namespace: &str, metadata: &str) {
     }
 }
 
-async fn check_writes_are_rejected(client: &TestClient, metadata: &str) {
+async fn check_writes_are_rejected(client: &TestClient, metadata: &str, reason: &str) {
     let path = entry_path("c", "deepest", "k");
     let entry = format!(r#"{{"namespace":"n","key":"k","vector":[1,0],"metadata":{metadata}}}"#);
     let change = format!(r#"{{"metadata":{metadata}}}"#);
@@ -83,7 +88,7 @@ async fn check_writes_are_rejected(client: &TestClient, metadata: &str) {
         (Method::POST, "/v1/collections/c/entries/update", update, "/patch/metadata"),
     ] {
         let problem = send_json(client, method, path, body).await.expect_problem(422, "validation-failed");
-        assert_reports_depth(&problem, pointer);
+        assert_reports(&problem, reason, pointer);
     }
 
     let written = json!({"version": 1, "created_at": "2026-01-02T03:04:05Z", "updated_at": "2026-01-02T03:04:05Z"});
@@ -92,20 +97,31 @@ async fn check_writes_are_rejected(client: &TestClient, metadata: &str) {
         let request = client.request(Method::POST, &format!("/v1/collections/c/{route}"));
         let report = request.body("application/x-ndjson", line).send().await.expect(200).lines().pop().unwrap();
         assert_eq!(report["written"], 0, "{report}");
-        assert_reports_depth(&report["first_failures"][0]["problem"], "/metadata");
+        assert_reports(&report["first_failures"][0]["problem"], reason, "/metadata");
     }
 }
 
-fn assert_reports_depth(problem: &Value, pointer: &str) {
-    assert!(problem["detail"].as_str().unwrap().contains("nested"), "{problem}");
-    assert!(problem["errors"][0]["pointer"].as_str().unwrap().ends_with(pointer), "{problem}");
+fn assert_reports(problem: &Value, reason: &str, pointer: &str) {
+    assert!(problem["detail"].as_str().unwrap().contains(reason), "{problem}");
+    assert!(problem["errors"][0]["pointer"].as_str().unwrap().contains(pointer), "{problem}");
+}
+
+async fn check_filters_with_the_reserved_key_are_rejected(client: &TestClient) {
+    for clause in [
+        json!({"field": format!("metadata.{EMBEDDED_JSON_KEY}"), "eq": 1}),
+        json!({"field": "metadata.a", "eq": {EMBEDDED_JSON_KEY: "1"}}),
+    ] {
+        let search = json!({"vector": [1, 0], "all": true, "filter": {"must": [clause]}});
+        let response = client.post("/v1/collections/c/search", &search).await;
+        assert_reports(&response.expect_problem(422, "validation-failed"), "reserved", "/filter");
+    }
 }
 
 async fn check_deep_filter_is_rejected(client: &TestClient) {
     let filter = format!("{}{{}}{}", r#"{"must":[{"filter":"#.repeat(100), "}]}".repeat(100));
     let search = format!(r#"{{"vector":[1,0],"all":true,"filter":{filter}}}"#);
     let response = send_json(client, Method::POST, "/v1/collections/c/search", search).await;
-    assert_reports_depth(&response.expect_problem(422, "validation-failed"), "/filter");
+    assert_reports(&response.expect_problem(422, "validation-failed"), "nested", "/filter");
 }
 
 async fn check_mcp_arguments_are_rejected(client: &TestClient) {

@@ -223,17 +223,6 @@ async fn every_write_reaches_every_copy(cluster: &Cluster, client: &TestClient) 
     assert_copies(cluster, 41, "a put").await;
     client.patch(&entry_path("countries", "put", "k"), &json!({"value": "x", "metadata": {"a": 1}})).await.expect(200);
     assert_copies(cluster, 41, "a patch").await;
-    // This key has a special meaning to `serde_json`.
-    for metadata in
-        [json!({"$serde_json::private::RawValue": "x"}), json!({"a": {"$serde_json::private::RawValue": "[1]"}})]
-    {
-        let path = entry_path("countries", "put", "k");
-        client.put(&path, &json!({"vector": [1, 2], "metadata": metadata})).await.expect(200);
-        client.patch(&path, &json!({"metadata": {"b": 2}})).await.expect(200);
-        assert_copies(cluster, 41, "metadata with a reserved serde_json key").await;
-        let read = client.get(&path).await.expect(200).text();
-        assert!(read.contains("$serde_json::private::RawValue"), "{read}");
-    }
     client.delete(&entry_path("countries", "put", "k")).await.expect(200);
     assert_copies(cluster, 40, "a delete").await;
 

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use serde::Serialize;
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
 use std::ops::Range;
 
 /// The Unix times that a number may state: 1980 to 2200. The range is so narrow that a number's
@@ -178,9 +178,13 @@ fn parse_time(text: &str) -> Option<Timestamp> {
     Timestamp::from_nanosecond(i128::from(count) * i128::from(1_000_000_000 / per_second)).ok()
 }
 
-/// Serializes a value that has only string keys.
+/// Serializes a value that has only string keys. A cell cannot hold `serde_json`'s reserved key, so a
+/// value with that key becomes a string that has its JSON.
 pub(super) fn to_cell(value: &(impl Serialize + ?Sized)) -> Box<RawValue> {
-    serde_json::value::to_raw_value(value).expect("a value with only string keys serializes")
+    to_raw_value(value).unwrap_or_else(|_| {
+        let json = serde_json::to_string(value).expect("a value with only string keys serializes");
+        to_raw_value(&json).expect("a string has no keys")
+    })
 }
 
 #[cfg(test)]
