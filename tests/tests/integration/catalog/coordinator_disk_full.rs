@@ -70,11 +70,11 @@ async fn coordinator_exits_on_full_disk_and_loses_no_change() {
         if [200, 201].contains(&response.status) { Ok(()) } else { Err(response.text()) }
     })
     .await;
-    // Log lines that this test allows. openraft may report "channel closed" because a failed log
-    // write drops its flush callback just before the process aborts.
+    // Log lines that this test allows. openraft may report the stopped writer, because a failed log
+    // write drops its waiters just before the process aborts.
     let expected = [
         "No space left on device",
-        "channel closed",
+        "the Raft log writer has stopped",
         "the coordinator is unreachable",
         "the agent is not responding",
         r#""code":"shard-unavailable""#,
