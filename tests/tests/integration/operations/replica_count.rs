@@ -164,6 +164,11 @@ async fn resize_with_kills(mut fixture: Fixture, victim: Victim) {
             fixture.cluster.start_member(&name);
         }
 
+        // The leader reports a killed standby as healthy for a moment. If the standby then left the
+        // synchronous set, the next resize would skip steps.
+        if victim == Victim::Standby {
+            fixture.wait_for_streaming_standbys(replicas - 1).await;
+        }
         fixture.wait_for_size(replicas).await;
         wait_for_progress(&writers).await;
     }
@@ -230,6 +235,16 @@ impl Fixture {
             let group = self.fetch_group().await?;
             let has_size = group["resizing"] == false && group["write_quorum"] == replicas / 2 + 1;
             if has_size && is_healthy(&group, replicas) { Ok(()) } else { Err(group.to_string()) }
+        })
+        .await;
+    }
+
+    /// Waits until `w1` streams its WAL to at least `count` standbys.
+    async fn wait_for_streaming_standbys(&self, count: u16) {
+        poll::until("the standbys to stream", WAIT_TIMEOUT, async || {
+            let query = "select application_name from pg_stat_replication where state = 'streaming'";
+            let names = sql::try_rows(&self.workers[0].owner_dsn(), query).await?;
+            if names.len() >= usize::from(count) { Ok(()) } else { Err(format!("{names:?}")) }
         })
         .await;
     }
