@@ -1,6 +1,5 @@
 //! Reads a Parquet file row by row.
 
-use crate::commands::data::import::field::to_cell;
 use crate::commands::data::import::reader::ImportInputError;
 use crate::commands::data::import::table::{Cells, Record, Schema, TabularInput};
 use base64::Engine as _;
@@ -12,8 +11,10 @@ use parquet::file::reader::{FileReader, SerializedFileReader};
 use parquet::record::reader::RowIter;
 use parquet::record::{Field, Row};
 use parquet::schema::types::Type;
+use serde::de::IgnoredAny;
+use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
 use std::cell::Cell;
 use std::fs::File;
 use std::io;
@@ -54,9 +55,8 @@ pub(super) fn open(path: &Path) -> io::Result<TabularInput> {
 
     let mut reader = RowIter::from_file_into(Box::new(reader));
     let records = (1_u64..).map_while(move |position| {
-        let cells = catch_panic(|| Ok(reader.next().transpose()?.map(|row| to_cells(&row, &root))));
-        let record = cells.transpose()?.map(|cells| Record::new(position, cells));
-        Some(record.map_err(|reason| {
+        let record = catch_panic(|| Ok(reader.next().transpose()?.map(|row| to_record(position, &row, &root))));
+        Some(record.transpose()?.map_err(|reason| {
             let message =
                 format!("the Parquet data is corrupt or unsupported ({reason}); copy it again, or {REWRITE_HINT}");
             ImportInputError::ReadRow { row: position, source: io::Error::other(message) }
@@ -89,9 +89,17 @@ fn catch_panic<T>(read: impl FnOnce() -> Result<T, ParquetError>) -> Result<T, S
     }
 }
 
-fn to_cells(row: &Row, root: &Type) -> Cells {
-    let columns = row.get_column_iter().zip(root.get_fields());
-    columns.map(|((name, field), column)| (name.clone(), to_cell(&TypedField { field, column }))).collect()
+/// Converts a row. It is malformed if a value has `serde_json`'s reserved key.
+fn to_record(position: u64, row: &Row, root: &Type) -> Record {
+    let mut cells = Cells::new();
+    for ((name, field), column) in row.get_column_iter().zip(root.get_fields()) {
+        match to_raw_value(&TypedField { field, column }) {
+            Ok(cell) => cells.insert(name.clone(), cell),
+            Err(error) => return Record::malformed(position, format!("column `{name}`: {error}"), &row.to_string()),
+        };
+    }
+
+    Record::new(position, cells)
 }
 
 /// Returns a group's child. Returns `parent` if there is no such child.
@@ -204,6 +212,8 @@ fn serialize_time<S: Serializer>(count: i64, unit_nanos: i128, serializer: S) ->
 fn serialize_json<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
     match serde_json::from_str::<&RawValue>(text) {
         Ok(json) => json.serialize(serializer),
+        // The text is valid JSON that has the reserved key.
+        Err(error) if serde_json::from_str::<IgnoredAny>(text).is_ok() => Err(S::Error::custom(error)),
         Err(_) => text.serialize(serializer),
     }
 }
