@@ -145,7 +145,8 @@ fn is_connection_error(error: &io::Error) -> bool {
 
 /// A failed handshake.
 enum HandshakeError {
-    /// The client disconnected, as a TCP health check does. This is not logged.
+    /// The client disconnected, as a TCP health check does, or a peer whose request has timed out.
+    /// This is not logged.
     Closed,
     /// The client was not authorized, or did not follow the protocol.
     Rejected(Box<dyn Error + Send + Sync>),
@@ -153,8 +154,8 @@ enum HandshakeError {
 
 impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> Self {
-        let is_closed = [ErrorKind::ConnectionReset, ErrorKind::BrokenPipe].contains(&error.kind());
-        if is_closed { Self::Closed } else { Self::Rejected(error.into()) }
+        let disconnects = [ErrorKind::ConnectionReset, ErrorKind::BrokenPipe, ErrorKind::UnexpectedEof];
+        if disconnects.contains(&error.kind()) { Self::Closed } else { Self::Rejected(error.into()) }
     }
 }
 

@@ -14,7 +14,7 @@ use http::Method;
 use rustix::process::Signal;
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -246,6 +246,28 @@ async fn internal_listener_accepts_only_cluster_members() {
         .filter(|line| line.contains("WARN") && line.contains("rejected a connection"))
         .count();
     assert!((1..=5).contains(&warning_count), "{warning_count} warnings: {}", fixture.log("good"));
+    fixture.finish();
+}
+
+#[tokio::test]
+async fn abandoned_handshake_is_not_logged_as_a_rejection() {
+    let mut fixture = TlsFixture::new("tls_abandoned_handshake");
+    let good = fixture.tls_spec("good", 0);
+    fixture.start_and_wait(&good).await;
+    let internal_port = fixture.ports.first() + 50;
+
+    let mut stream = TcpStream::connect((HOST, internal_port)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    stream.write_all(&tls_1_1_client_hello()[..3]).unwrap();
+    stream.shutdown(Shutdown::Write).unwrap();
+    stream.read_to_end(&mut Vec::new()).unwrap();
+
+    // The listener has closed that connection. This later rejection shows that the log is current.
+    response_to_tls_1_1(internal_port);
+    fixture.wait_for_log("good", &["the peer supports no secure TLS version"]).await;
+
+    let log = fixture.log("good");
+    assert_eq!(log.matches("rejected a connection").count(), 1, "{log}");
     fixture.finish();
 }
 
