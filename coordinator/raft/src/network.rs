@@ -8,6 +8,7 @@
 
 use super::types::{LogId, RaftMember, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use atoll_common::http::client::{CallError, InternalClient};
+use atoll_proto::internal::replication::FailoverTiming;
 use openraft::errors::{Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkV2};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
@@ -85,6 +86,7 @@ impl From<AppendResponse> for AppendResult<TypeConfig> {
 pub(super) struct HttpNetworkFactory {
     client: InternalClient,
     cluster_id: Arc<str>,
+    append_timeout: Duration,
     stall_flags: BTreeMap<u64, StallFlag>,
 }
 
@@ -94,6 +96,8 @@ pub(super) struct RaftPeerClient {
     cluster_id: Arc<str>,
     target: u64,
     internal_url: String,
+    /// Replaces openraft's timeout, the heartbeat interval, which a busy or distant member would always miss.
+    append_timeout: Duration,
     /// Whether this client sends only heartbeats.
     is_for_heartbeats: bool,
     stall_flag: StallFlag,
@@ -125,8 +129,9 @@ impl StallFlag {
 }
 
 impl HttpNetworkFactory {
-    pub(super) fn new(client: InternalClient, cluster_id: Arc<str>) -> Self {
-        Self { client, cluster_id, stall_flags: BTreeMap::new() }
+    pub(super) fn new(client: InternalClient, cluster_id: Arc<str>, timing: FailoverTiming) -> Self {
+        let append_timeout = Duration::from_millis(timing.append_timeout_ms());
+        Self { client, cluster_id, append_timeout, stall_flags: BTreeMap::new() }
     }
 }
 
@@ -139,6 +144,7 @@ impl RaftNetworkFactory<TypeConfig> for HttpNetworkFactory {
             cluster_id: self.cluster_id.clone(),
             target,
             internal_url: node.internal.clone(),
+            append_timeout: self.append_timeout,
             is_for_heartbeats: false,
             stall_flag: self.stall_flags.entry(target).or_default().clone(),
         }
@@ -180,7 +186,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         if self.is_for_heartbeats && self.stall_flag.is_set() {
             return Err(Unreachable::from_string("log entries do not reach the coordinator").into());
@@ -189,7 +195,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         let sent_at = Instant::now();
         let has_entries = !request.entries.is_empty();
         let response =
-            self.send::<AppendResponse, RaftError<TypeConfig>>(APPEND_PATH, request, option.hard_ttl()).await;
+            self.send::<AppendResponse, RaftError<TypeConfig>>(APPEND_PATH, request, self.append_timeout).await;
 
         // Raft need not retry a request without entries, so its failure must not set the flag.
         if !self.is_for_heartbeats && (has_entries || response.is_ok()) {

@@ -16,6 +16,7 @@ use atoll_common::ClusterSecret;
 use atoll_core::catalog::{CatalogCommand, CommandEnvelope, FORMAT, testing};
 use atoll_proto::api::problem::{Problem, ProblemCode};
 use atoll_proto::internal::join::JoinRequest;
+use atoll_proto::internal::replication::FailoverTiming;
 use atoll_proto::{CoordinatorId, error_chain};
 use axum::Router;
 use axum::http::StatusCode;
@@ -154,6 +155,23 @@ async fn leader_loses_its_quorum_while_only_heartbeats_arrive() {
 
     drops_entries.store(false, Ordering::Relaxed);
     proposal.await.unwrap().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_commits_with_a_voter_that_is_slower_than_the_heartbeat_interval() {
+    let dir = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (node, id) = start_with_joiner(dir.path(), &listener).await;
+    let deadline = Instant::now() + TEST_TIMEOUT;
+
+    let append = |body: String| async move {
+        sleep(Duration::from_millis(FailoverTiming::DEFAULT.heartbeat_ms() + 50)).await;
+        accept(&parse_append(&body))
+    };
+    tokio::spawn(async move { axum::serve(listener, Router::new().route(APPEND_PATH, post(append))).await.unwrap() });
+
+    node.add_coordinator(id, RequestOrigin::Direct, deadline).await.unwrap();
+    node.propose(CatalogCommand::CatchUp, deadline).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

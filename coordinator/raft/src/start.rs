@@ -285,7 +285,7 @@ impl CatalogNode {
         tracing::info!(%id, cluster_id = identity.cluster_id, "starting Raft");
 
         let cluster_id: Arc<str> = identity.cluster_id.into();
-        let network = HttpNetworkFactory::new(client.clone(), cluster_id.clone());
+        let network = HttpNetworkFactory::new(client.clone(), cluster_id.clone(), timing);
         let flush_timer = log.flush_timer();
         let raft = Raft::new(id.0, Arc::new(raft_config(timing)), network, log, state_machine)
             .await

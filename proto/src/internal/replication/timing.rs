@@ -38,9 +38,15 @@ impl FailoverTiming {
         Duration::from_millis(self.scale_ms(default.as_millis() as u64))
     }
 
-    /// The interval between Raft heartbeats, which is also the timeout of one.
+    /// The interval between Raft heartbeats.
     pub const fn heartbeat_ms(self) -> u64 {
         self.scale_ms(150)
+    }
+
+    /// A Raft leader waits this long for a member to acknowledge a heartbeat or log entries. That
+    /// includes a new connection's TLS handshake and the member's flush.
+    pub const fn append_timeout_ms(self) -> u64 {
+        self.scale_ms(500)
     }
 
     /// The range from which each coordinator chooses its Raft election timeout at random.
@@ -133,6 +139,8 @@ mod tests {
 
             // A few lost heartbeats start no election.
             assert!(4 * timing.heartbeat_ms() < election.start && !election.is_empty(), "{timing:?}");
+            // A member gets one heartbeat at a time. Two slow ones in a row keep the leader confirmed.
+            assert!(2 * timing.append_timeout_ms() <= timing.leader_confirmation_ms(), "{timing:?}");
             // A leader stops renewing leases before another one can be elected.
             assert!(timing.leader_confirmation_ms() <= election.end, "{timing:?}");
             // An election starts before the lease expires, even if no standby renews it.
