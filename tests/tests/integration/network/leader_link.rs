@@ -3,7 +3,7 @@
 use super::fixture::{self, Fixture, TIMEOUT, assert_no_failures, peers_of};
 use cluster_tests::api::entries::entry_path;
 use cluster_tests::cluster::reshard::{self, ReshardRequest};
-use cluster_tests::cluster::{moves, sql};
+use cluster_tests::cluster::{moves, recovery, sql};
 use cluster_tests::faults::injectors::{Failpoint, coordinator_name};
 use cluster_tests::support::poll;
 use cluster_tests::{ClusterOptions, CommandLine};
@@ -72,6 +72,8 @@ fn split_and_collection_change_use_any_relay_that_works() {
 #[ignore = "is sensitive to load, and needs root; .ci/full runs it"]
 fn coordinator_without_links_to_the_workers_creates_a_restore_point() {
     fixture::run(ClusterOptions::new("network_restore_point").archived(), async |fixture| {
+        recovery::wait_until_archived(&fixture.cluster.client()).await;
+
         let leader = fixture.cluster.leader().await;
         let client = fixture.cluster.client_for(leader);
         cut_from_workers(fixture, leader);
