@@ -7,6 +7,7 @@ use crate::api::entries::entry_path;
 use crate::support::{poll, processes};
 use atoll_proto::api::archive::ArchiveOverview;
 use jiff::Timestamp;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -32,6 +33,12 @@ impl Cluster {
     pub async fn destroy(&mut self, allowed: &[&str]) {
         let unexpected = logs::unexpected_lines(&self.dev_dir().join("logs"), allowed);
         assert!(unexpected.is_empty(), "unexpected log lines (full logs in {}): {unexpected:#?}", self.root.display());
+
+        // All groups must stop together. Otherwise, a restore to `latest` reports that the archive of the
+        // first one ended early.
+        for pid in processes::trees(&processes::find_by_directory(&self.root, &WRITING_PROGRAMS)) {
+            processes::signal(pid, Signal::STOP);
+        }
 
         // A process can finish a fork while it is being killed, so the search repeats.
         loop {

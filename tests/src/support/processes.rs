@@ -4,7 +4,7 @@
 //! stopped, its backends keep writing.
 
 use rustix::process::{Pid, Signal, kill_process};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -103,10 +103,26 @@ pub async fn wait_for_exit(pids: &[u32]) {
 
 /// Returns the PIDs of a process and all its descendants.
 pub fn tree(pid: u32) -> Vec<u32> {
-    let mut pids = vec![pid];
-    for child in children(pid) {
-        pids.extend(tree(child));
+    trees(&[pid])
+}
+
+/// Returns the PIDs of `roots` and all their descendants. A root inside another's tree appears twice.
+///
+/// The function scans `/proc` only once, because a scan per process takes many seconds on a busy machine.
+pub fn trees(roots: &[u32]) -> Vec<u32> {
+    let mut children_by_parent: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+    for pid in all_pids() {
+        let Some(stat) = read_stat(pid) else { continue };
+        children_by_parent.entry(stat.parent).or_default().push(pid);
     }
+
+    let mut pids = Vec::new();
+    let mut pending = VecDeque::from(roots.to_vec());
+    while let Some(pid) = pending.pop_front() {
+        pids.push(pid);
+        pending.extend(children_by_parent.remove(&pid).unwrap_or_default());
+    }
+
     pids
 }
 
@@ -169,6 +185,8 @@ mod tests {
             if started { Ok(()) } else { Err("some have not started yet".to_owned()) }
         })
         .await;
+        assert_eq!(trees(&[target.id(), other.id()]).len(), 4);
+
         signal_tree(target.id(), Signal::STOP);
         assert_eq!(find_by_directory(&own_directory, &["postgres"]), [target.id()]);
         let killed = kill_tree(target.id());

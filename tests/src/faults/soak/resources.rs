@@ -39,7 +39,7 @@ impl Usage {
         Self {
             at,
             memory_mib: members.into_iter().filter_map(anonymous_bytes).sum::<u64>() as f64 / BYTES_PER_MIB,
-            backends: postmasters.into_iter().map(|pid| processes::tree(pid).len()).sum::<usize>() as f64,
+            backends: processes::trees(&postmasters).len() as f64,
             index_mib: workers.map(|worker| file_bytes(&worker.path().join("postgres.index"))).sum::<u64>() as f64
                 / BYTES_PER_MIB,
         }
