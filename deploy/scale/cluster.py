@@ -16,6 +16,10 @@ COLLECTION = "scale"
 PORTS_PER_CLUSTER = 300
 QUERIES = 4_000
 TIMEOUT_MS = 60_000
+IDLE_SAMPLE_SECONDS = 30
+# An agent that trains its inverted lists uses more than this.
+MAX_IDLE_CPUS = 0.5
+IDLE_TIMEOUT_SECONDS = 3_600
 # Maps a random byte to the high byte of a float16 with a random sign and a magnitude of 1/16 to 1.
 HIGH_BYTES = bytes(byte & 0x80 | 0x2C + (byte & 0x0F) for byte in range(256))
 VALUE = "a short text that stands in for the content of an entry"
@@ -125,6 +129,18 @@ class Cluster:
     def vacuum(self):
         """Does the maintenance after a load now, so that it does not run during a measurement."""
         self.sql("vacuum analyze", "checkpoint")
+
+    def wait_until_idle(self):
+        """Waits for the background work after an import, and returns the number of CPUs that remain busy."""
+        for _ in range(IDLE_TIMEOUT_SECONDS // IDLE_SAMPLE_SECONDS):
+            before = self.cpu_seconds()
+            time.sleep(IDLE_SAMPLE_SECONDS)
+
+            cpus = (self.cpu_seconds() - before) / IDLE_SAMPLE_SECONDS
+            if cpus < MAX_IDLE_CPUS:
+                return cpus
+
+        raise RuntimeError("the cluster did not become idle")
 
     def sql(self, *statements):
         """Runs the statements on all workers at once, and returns each worker's output."""

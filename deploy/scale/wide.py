@@ -14,10 +14,6 @@ PATH = f"/v1/collections/{COLLECTION}"
 NAMESPACES_PER_TENANT = 4
 ROWS_PER_NAMESPACE = 2
 ROUNDS = 3
-IDLE_SECONDS = 30
-# An agent that trains its inverted lists uses more than this.
-MAX_IDLE_CPUS = 0.5
-IDLE_TIMEOUT_SECONDS = 1_800
 PAGE = 1_000
 SEARCHES_PER_BATCH = 32
 # Matches a problem within a batch or a stream, and a tool's error.
@@ -38,7 +34,7 @@ def measure(args, report):
         report.record("import", {"seconds": time.monotonic() - started, "cpu_ms_per_row": cpu_ms_per_row})
 
         cluster.vacuum()
-        report.record("idle_cpus", wait_until_idle(cluster))
+        report.record("idle_cpus", cluster.wait_until_idle())
 
         vector = random_vector(args.dimensions, generator)
         for kind, (action, body) in tenant_requests(vector).items():
@@ -52,19 +48,6 @@ def measure(args, report):
 
         if set(statuses) != {200}:
             raise RuntimeError("the idle cluster failed a request; see the statuses above")
-
-
-def wait_until_idle(cluster):
-    """Waits for the background work after an import, and returns the number of CPUs that remain busy."""
-    for _ in range(IDLE_TIMEOUT_SECONDS // IDLE_SECONDS):
-        before = cluster.cpu_seconds()
-        time.sleep(IDLE_SECONDS)
-
-        cpus = (cluster.cpu_seconds() - before) / IDLE_SECONDS
-        if cpus < MAX_IDLE_CPUS:
-            return cpus
-
-    raise RuntimeError("the cluster did not become idle")
 
 
 def namespaces_of(tenant):
