@@ -38,8 +38,7 @@ impl IdleConnection {
         worker: &WorkerContext,
         connect: impl Future<Output = Result<PgSession, PgError>>,
     ) -> Result<PgSession, PgError> {
-        let is_same_server = self.server_state.as_ref().is_some_and(|state| matches!(state.has_changed(), Ok(false)));
-        if let Some(session) = self.session.take().filter(|_| is_same_server)
+        if let Some(session) = self.session.take().filter(|_| self.is_same_server())
             && let Ok(Ok(())) = tokio::time::timeout(PING_TIMEOUT, session.run("respond to a liveness check", "")).await
         {
             return Ok(session);
@@ -49,8 +48,18 @@ impl IdleConnection {
         connect.await
     }
 
+    /// Removes the cached connection if the next [`Self::take`] would close it because the server's
+    /// state has changed. The caller can then keep it open until it has the replacement.
+    pub fn take_outdated(&mut self) -> Option<PgSession> {
+        if self.is_same_server() { None } else { self.session.take() }
+    }
+
     /// Caches `session` for the next use. Its settings persist, and it must not hold any locks.
     pub fn store(&mut self, session: PgSession) -> &PgSession {
         self.session.insert(session)
+    }
+
+    fn is_same_server(&self) -> bool {
+        self.server_state.as_ref().is_some_and(|state| matches!(state.has_changed(), Ok(false)))
     }
 }

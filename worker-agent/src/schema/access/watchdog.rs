@@ -75,8 +75,12 @@ async fn check(
         let options = socket.cloned().unwrap_or_else(|| worker.connect_options());
         options.open(&options.database, name, STATEMENT_TIMEOUT, SESSION_OPTIONS).await
     };
+
+    // The sessions overlap, because a link's query fails at any moment in which the server has neither.
+    let outdated_session = idle_connection.take_outdated();
     let session = idle_connection.take_or_connect(worker, Box::pin(connect)).await?;
     session.set_application_name(name).await?;
+    drop(outdated_session);
 
     // This reads the desired state after the sessions, so that it includes a login that has just connected.
     let is_revoked = |role: &str| {

@@ -1,7 +1,8 @@
 //! Verifies that a link gives the right rows or an error, whatever has changed in the cluster.
 
-use super::super::{ACCESS_RETRY_LOG, TIMEOUT, wait_for_rows};
+use super::super::{ACCESS_RETRY_LOG, Login, TIMEOUT, wait_for_rows};
 use super::{COUNT, UserDatabase, WORDS, create_labels};
+use atoll_proto::internal::sql_access::WATCHDOG_APPLICATION_NAME;
 use cluster_tests::cluster::logs::WORKER_LOSS_LOGS;
 use cluster_tests::cluster::moves;
 use cluster_tests::cluster::reshard::{self, ReshardRequest};
@@ -147,6 +148,45 @@ async fn stale_link_fails_after_a_failover_while_the_old_primarys_agent_is_froze
     database.server.kill().await;
     let other_logs = [ACCESS_RETRY_LOG, "PostgreSQL is unavailable", "desired state"];
     cluster.finish(&[&WORKER_LOSS_LOGS[..], &PRIMARY_LOSS_LOGS[..], &other_logs[..]].concat()).await;
+}
+
+/// The agent reconnects after every change of its server's state, such as a promotion. A query on a
+/// current link would fail if it found no session meanwhile.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agent_has_a_session_at_all_times_while_it_reconnects() {
+    let cluster = Cluster::start(ClusterOptions { shards: 1, ..ClusterOptions::new("link_reconnect") }).await;
+    let dsn = cluster.layout().workers[0].owner_dsn();
+    Login::grant(&cluster.client(), "link").await;
+
+    let sessions = format!("pg_stat_activity where starts_with(application_name, '{WATCHDOG_APPLICATION_NAME}')");
+    wait_for_rows(&dsn, &format!("select count(*) from {sessions}"), &["1"]).await;
+
+    // The state changes when the health check loses its connection. One read of `pg_stat_activity` is not atomic,
+    // so only 2 empty reads in a row count.
+    let timeout_ms = TIMEOUT.as_millis();
+    let watch_reconnection = format!(
+        "set statement_timeout = {timeout_ms};
+         do $$
+         declare
+             old_pid constant int := (select pid from {sessions});
+             pids int[];
+             previous_pids int[];
+         begin
+             perform pg_terminate_backend(pid) from pg_stat_activity where application_name = 'atoll-agent';
+
+             loop
+                 perform pg_stat_clear_snapshot();
+                 previous_pids := pids;
+                 pids := array(select pid from {sessions});
+
+                 assert pids <> '{{}}' or previous_pids is distinct from '{{}}', 'the agent has no session';
+                 exit when pids <> '{{}}' and old_pid <> all (pids);
+             end loop;
+         end $$"
+    );
+    sql::rows(&dsn, &watch_reconnection).await;
+
+    cluster.finish(&[ACCESS_RETRY_LOG, "PostgreSQL is unavailable", "desired state"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
