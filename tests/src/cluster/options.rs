@@ -1,5 +1,6 @@
 //! The size and settings of a test cluster.
 
+use atoll_proto::types::limits::MAX_DEADLINE_MS;
 use std::time::Duration;
 
 /// The deadline of a request without `X-Timeout-Ms`. It exceeds the coordinator's default, so that
@@ -97,6 +98,12 @@ impl ClusterOptions {
     /// meant to reach their deadline, or must not wait for an election.
     pub fn short_deadline(self) -> Self {
         self.default_deadline().env(DEADLINE_VARIABLE, "2000")
+    }
+
+    /// Uses the longest deadline that the coordinator allows instead of [`REQUEST_DEADLINE`]. This is for
+    /// tests whose requests need seconds of CPU time in a debug build, and never wait for a fault.
+    pub fn long_deadline(self) -> Self {
+        self.default_deadline().env(DEADLINE_VARIABLE, MAX_DEADLINE_MS.to_string())
     }
 
     /// Uses the coordinator's default deadline instead of [`REQUEST_DEADLINE`].

@@ -36,7 +36,7 @@ struct Admission {
     test_number: u32,
 }
 
-/// A test's use of the shared cluster, which has the default settings and no standbys.
+/// A test's use of the shared cluster, which has the default settings, a long deadline and no standbys.
 ///
 /// The test must not affect other tests or depend on their absence. It must not inject a fault,
 /// provoke a warning, create an API key, move a shard, or assert on cluster-wide counters or lists.
@@ -154,7 +154,7 @@ async fn run_host(listener: net::UnixListener) {
     let listener = UnixListener::from_std(listener).expect("failed to register the socket");
 
     let options = ClusterOptions::new("shared").workers(SharedCluster::WORKERS).shards(SharedCluster::SHARDS);
-    let cluster = Cluster::start(options).await;
+    let cluster = Cluster::start(options.long_deadline()).await;
 
     let remaining_tests = admit_tests(listener, &cluster).await;
     remaining_tests.join_all().await;

@@ -22,7 +22,7 @@ type Id = (String, String);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_cost_what_they_touch() {
     // Each backend's first statement on each table is slow on a busy machine.
-    let options = ClusterOptions::new("many_shards").env("ATOLL__LIMITS__DEADLINE_MS", "60000");
+    let options = ClusterOptions::new("many_shards").long_deadline();
     let cluster = Cluster::start(options.workers(1).shards(SHARDS).without_cache()).await;
     let client = cluster.client();
     let settings = json!({"dimensions": 2, "text_index": {}});
@@ -43,7 +43,7 @@ async fn requests_cost_what_they_touch() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn page_of_large_values_fits_in_memory_with_many_shards() {
     let options = ClusterOptions::new("many_shards_memory").env("ATOLL__LIMITS__MEMORY_BYTES", (12 << 20).to_string());
-    let cluster = Cluster::start(options.env("ATOLL__LIMITS__DEADLINE_MS", "60000").workers(1).shards(96)).await;
+    let cluster = Cluster::start(options.long_deadline().workers(1).shards(96)).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 2})).await.expect(201);
 

@@ -25,7 +25,7 @@ async fn text_is_embedded_on_every_path_and_failures_store_nothing() {
     writeln!(key_file, "{API_KEY}").unwrap();
     let options = ClusterOptions::new("embedders")
         .workers(2)
-        .env("ATOLL__LIMITS__DEADLINE_MS", "60000")
+        .long_deadline()
         .env("ATOLL__EMBEDDERS__PETS__URL", server.url())
         .env("ATOLL__EMBEDDERS__PETS__MODEL", "pet-model")
         .env("ATOLL__EMBEDDERS__PETS__API_KEY_FILE", key_file.path().to_str().unwrap())
