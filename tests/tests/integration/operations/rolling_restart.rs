@@ -83,7 +83,11 @@ async fn run_under_load(
     let mut cluster = Cluster::start(options.env("ATOLL__SERVER__SHUTDOWN_DELAY_MS", SHUTDOWN_DELAY_MS)).await;
     let client = cluster.client();
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
+    for number in 1..=COORDINATORS {
+        cluster.client_for(number).wait_until_active("c").await;
+    }
     wait_until_healthy(&client).await;
+
     let balancer = Arc::new(LoadBalancer::new(&cluster, COORDINATORS));
     let mut clients: Vec<(String, TrafficGenerator)> = Vec::new();
     for writer in 0..WRITERS {

@@ -140,11 +140,8 @@ async fn copy_that_misses_a_write_without_a_leader_is_repaired() {
     // A leader would append the mark to its log, and commit it when the majority returns.
     let follower = cluster.leader().await % 3 + 1;
     let client = cluster.client_for(follower);
-    poll::until("the follower to accept a write", CATCH_UP_TIMEOUT, async || {
-        let response = client.post(ENTRIES_PATH, &json!({"entries": [entry(0)]})).await;
-        if response.status == 200 { Ok(()) } else { Err(response.text()) }
-    })
-    .await;
+    client.wait_until_active("countries").await;
+    client.post(ENTRIES_PATH, &json!({"entries": [entry(0)]})).await.expect(200);
     let (authoritative, secondaries) = authoritative_and_secondaries(&cluster, &client).await;
 
     let others = [follower % 3 + 1, (follower + 1) % 3 + 1];

@@ -185,6 +185,10 @@ async fn reembedding_under_load_fails_no_request_and_mixes_no_models() {
     // Most requests then span some time between embedding their text and reaching a table.
     fixture.server.script(&[Reply::Slow(Duration::from_millis(40))]);
     let clients: Vec<TestClient> = (1..=3).map(|number| fixture.cluster.client_for(number)).collect();
+    for client in &clients {
+        client.wait_until_active("docs").await;
+    }
+
     let stop = AtomicBool::new(false);
     let writers = join_all(clients.iter().enumerate().map(|(writer, client)| write_until(client, writer, &stop)));
     let load = join(writers, search_until(&clients[1], &stop));
