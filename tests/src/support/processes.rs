@@ -22,8 +22,17 @@ pub fn binary_path(name: &str) -> PathBuf {
 
 /// Copies a directory with its owners and modes, like a file system snapshot.
 pub fn copy_tree(from: &Path, to: &Path) {
-    let copied = std::process::Command::new("cp").arg("-a").args([from, to]).status();
-    assert!(copied.is_ok_and(|copied| copied.success()), "failed to copy {}", from.display());
+    try_copy_tree(from, to).unwrap_or_else(|error| panic!("{error}"));
+}
+
+/// Like [`copy_tree`], but returns a failure. If `to` exists, the copy is placed inside it.
+pub fn try_copy_tree(from: &Path, to: &Path) -> Result<(), String> {
+    let status = std::process::Command::new("cp").arg("-a").args([from, to]).status();
+
+    match status {
+        Ok(status) if status.success() => Ok(()),
+        failure => Err(format!("failed to copy {}: {failure:?}", from.display())),
+    }
 }
 
 /// Sends a signal. Does nothing if the process has already exited.

@@ -14,7 +14,7 @@ use cluster_tests::cluster::standbys::{
 };
 use cluster_tests::faults::injectors::{coordinator_name, coordinator_pid};
 use cluster_tests::support::poll;
-use cluster_tests::support::processes::{self, copy_tree, signal};
+use cluster_tests::support::processes::{copy_tree, signal, try_copy_tree};
 use cluster_tests::{Cluster, ClusterOptions, CommandLine, TestClient};
 use http::Method;
 use rustix::process::Signal;
@@ -118,7 +118,7 @@ async fn standby_keeps_the_wal_that_its_primary_has_lost() {
     client.put("/v1/collections/c", &json!({"dimensions": 3})).await.expect(201);
     let (primary, others) = split_primary(&cluster).await;
     let snapshot = cluster.scratch_dir().join("snapshot");
-    take_snapshot(&cluster, &primary, &snapshot);
+    take_snapshot(&primary, &snapshot).await;
 
     let mut acknowledged = BTreeSet::new();
     sql::rows(&primary.socket_dsn(), "select pg_switch_wal(); select pg_logical_emit_message(true, 'test', '')").await;
@@ -159,15 +159,19 @@ async fn split_primary(cluster: &Cluster) -> (WorkerLayout, Vec<WorkerLayout>) {
     (primary.remove(0), others)
 }
 
-/// Copies a primary's data directory while its server is paused. The coordinator is paused too, so that
-/// no failover starts.
-fn take_snapshot(cluster: &Cluster, primary: &WorkerLayout, snapshot: &Path) {
-    let mut pids = vec![coordinator_pid(cluster, 1), primary.agent_pid];
-    pids.extend(processes::tree(primary.postgres_pid));
+/// Copies a running primary's data directory. A pause during the copy could outlast the primary's lease.
+///
+/// Crash recovery makes the copy consistent, because no checkpoint is due meanwhile, and the WAL is
+/// copied last.
+async fn take_snapshot(primary: &WorkerLayout, snapshot: &Path) {
+    sql::rows(&primary.socket_dsn(), "checkpoint").await;
 
-    pids.iter().for_each(|pid| signal(*pid, Signal::STOP));
-    copy_tree(&primary.data_dir, snapshot);
-    pids.iter().rev().for_each(|pid| signal(*pid, Signal::CONT));
+    // A copy fails if the server removes a temporary file meanwhile.
+    poll::until("a copy of the data directory", TIMEOUT, async || {
+        try_copy_tree(&primary.data_dir.join("."), snapshot)?;
+        try_copy_tree(&primary.data_dir.join("pg_wal"), snapshot)
+    })
+    .await;
 }
 
 /// Writes the configuration of worker `number` in the group `g2`, which `atoll dev` does not know.
