@@ -19,6 +19,8 @@ use tokio::process::{Child, Command};
 
 const TIMEOUT: Duration = Duration::from_mins(5);
 const SHORT_RUN: &str = "--clients 2 --seconds 0.1 --warm-up 0";
+/// A parallel HNSW build with PostgreSQL's default settings does not fit into a container's `/dev/shm`.
+const SERIAL_BUILDS: &str = "--set max_parallel_maintenance_workers=0";
 const SAMPLE_ROWS: usize = 4_900;
 
 /// A running cluster and a running pgvector server.
@@ -171,7 +173,7 @@ async fn interrupted_run_reports_and_cleans_up(fixture: &Fixture, collection: &s
 
 impl Fixture {
     async fn run(&self, options: &str) -> CommandOutput {
-        let options = format!("{options} {SHORT_RUN} --rounds 1 --recall-queries 10 --no-sweep");
+        let options = format!("{options} {SHORT_RUN} {SERIAL_BUILDS} --rounds 1 --recall-queries 10 --no-sweep");
 
         finish(spawn(&self.work_dir, &options, &["--atoll", self.client.base_url(), "--pgvector", &self.pgvector]))
             .await
