@@ -75,6 +75,27 @@ async fn row_level_security_fails_requests_instead_of_hiding_rows() {
     cluster.finish(&EXPECTED_LOGS).await;
 }
 
+/// Every apply of the desired state recreates a missing table. This test therefore has its own cluster, in
+/// which no repair can have left an apply pending.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dropped_table_is_reported_before_and_after_it_is_recreated() {
+    let (cluster, client, dsn) = start("dropped_table").await;
+    poll::until("the agent to apply the latest catalog version", Duration::from_secs(60), async || {
+        let latest = client.get("/v1/admin/cluster").await.expect(200).json()["catalog_version"].to_string();
+        let applied = sql::rows(&dsn, "select applied from atoll.applied").await;
+        if applied == [latest.as_str()] { Ok(()) } else { Err(format!("{applied:?} of {latest}")) }
+    })
+    .await;
+
+    sql::rows(&dsn, "drop table s0000_g1.memory_entries").await;
+    findings::wait_for(&client, "schema-drift", &["s0000_g1.memory_entries is missing"]).await;
+
+    // The next catalog change recreates the table, and the loss stays visible.
+    client.put("/v1/collections/other", &json!({"dimensions": 3})).await.expect(201);
+    findings::wait_for(&client, "shard-emptied", &["s0000_g1"]).await;
+    cluster.finish(&EXPECTED_LOGS).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn safe_drift_is_repaired_and_other_drift_is_reported() {
     let (cluster, client, dsn) = start("schema_drift").await;
@@ -124,8 +145,7 @@ async fn other_drift_is_reported(client: &TestClient, dsn: &str) {
          replica identity nothing,
                              alter column value type varchar(8), alter column tags drop default;
          alter table {TABLE} set (autovacuum_enabled = off);
-         alter table {TABLE} rename column expires_at to expiry;
-         drop table s0000_g1.memory_entries"
+         alter table {TABLE} rename column expires_at to expiry"
     );
     sql::rows(dsn, &changes).await;
     for difference in [
@@ -143,18 +163,14 @@ async fn other_drift_is_reported(client: &TestClient, dsn: &str) {
     ] {
         findings::wait_for(client, "schema-drift", &[TABLE, difference]).await;
     }
-    findings::wait_for(client, "schema-drift", &["s0000_g1.memory_entries is missing"]).await;
 
     for statement in ["alter system set autovacuum = off", "select pg_reload_conf()"] {
         sql::rows(dsn, statement).await;
     }
     findings::wait_for(client, "autovacuum-off", &["worker w1"]).await;
 
-    // The next catalog change recreates the table, and the loss stays visible.
-    client.put("/v1/collections/other", &json!({"dimensions": 3})).await.expect(201);
-    findings::wait_for(client, "shard-emptied", &["s0000_g1"]).await;
-
     // A changed comment blocks its collection, but neither the others nor the drift check.
+    client.put("/v1/collections/other", &json!({"dimensions": 3})).await.expect(201);
     sql::rows(dsn, "comment on table s0000_g1.other is 'owned by the search team'").await;
     findings::wait_for(client, "schema-drift", &["s0000_g1.other lacks the comment"]).await;
     client.put("/v1/collections/unaffected", &json!({"dimensions": 3})).await.expect(201);
