@@ -90,3 +90,6 @@ pub const WORKER_LOSS_LOGS: [&str; 9] = [
     "the agent could not apply the desired state; will retry",
     "PostgreSQL is unavailable",
 ];
+
+/// An agent warns with this error if a test locks a table for long, and a background task needs the table.
+pub const TABLE_LOCK_LOG: &str = "canceling statement due to lock timeout";

@@ -4,6 +4,7 @@
 
 use super::metrics::{MetricsSnapshot, SEARCH_PATH, create_points};
 use cluster_tests::cluster::REQUEST_DEADLINE;
+use cluster_tests::cluster::logs::TABLE_LOCK_LOG;
 use cluster_tests::cluster::sql;
 use cluster_tests::fixtures::quantized;
 use cluster_tests::support::poll;
@@ -67,7 +68,7 @@ async fn excess_requests_are_rejected_immediately() {
     client.post(SEARCH_PATH, &json!({"vector": [1, 1], "namespaces": ["n2"]})).await.expect(200);
     let after = MetricsSnapshot::scrape(client).await.sum("atoll_http_requests_total", &[status_429]);
     assert_eq!(after - before, 20.0);
-    cluster.finish(&[]).await;
+    cluster.finish(&[TABLE_LOCK_LOG]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -133,7 +134,7 @@ async fn shutdown_finishes_in_flight_requests() {
     cluster.start_member("coordinator-1");
     cluster.wait_until_ready(1).await;
     assert_eq!(imported_count(&cluster.client()).await, 2_000);
-    cluster.finish(&[]).await;
+    cluster.finish(&[TABLE_LOCK_LOG]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,6 +3,7 @@
 use super::fixture::{Fixture, TIMEOUT};
 use super::results::SearchResults;
 use cluster_tests::TestClient;
+use cluster_tests::cluster::logs::TABLE_LOCK_LOG;
 use cluster_tests::cluster::sql;
 use cluster_tests::data::seeded::SeededRng;
 use cluster_tests::fixtures::quantized::near;
@@ -24,7 +25,7 @@ async fn locks_imports_and_outliers_do_not_degrade_other_searches() {
     index_advances_while_another_table_is_locked(&fixture).await;
     import_returns_after_its_rows_are_indexed(&fixture).await;
     long_vectors_do_not_change_another_tenants_recall(&fixture).await;
-    fixture.finish(&[]).await;
+    fixture.finish(&[TABLE_LOCK_LOG]).await;
 }
 
 async fn index_advances_while_another_table_is_locked(fixture: &Fixture) {

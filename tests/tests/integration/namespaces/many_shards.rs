@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::cluster::logs::TABLE_LOCK_LOG;
 use cluster_tests::cluster::moves::shard_of;
 use cluster_tests::cluster::sql::{self, SqlSession};
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
@@ -36,7 +37,7 @@ async fn requests_cost_what_they_touch() {
     check_requests_for_all_shards(&client, &ids).await;
     check_prefix_reads_only_its_tables(&cluster, &client).await;
 
-    cluster.finish(&[]).await;
+    cluster.finish(&[TABLE_LOCK_LOG]).await;
 }
 
 /// The first rows of all shards take 4 times the key's share of memory.
@@ -105,7 +106,7 @@ async fn search_in_a_batch_does_not_lose_its_deadline_to_earlier_searches() {
     assert_eq!(answers[2 * CONCURRENT_SEARCHES]["answer"]["hits"][0]["key"], "k", "{answers}");
 
     locker.run("rollback").await;
-    cluster.finish(&["a search in a batch failed"]).await;
+    cluster.finish(&[TABLE_LOCK_LOG, "a search in a batch failed"]).await;
 }
 
 /// Writes batches that each span nearly all shards. Returns the IDs in the order of `metadata.n`.

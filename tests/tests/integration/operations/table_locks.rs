@@ -5,6 +5,7 @@
 
 use cluster_tests::api::entries::entry_path;
 use cluster_tests::api::findings;
+use cluster_tests::cluster::logs::TABLE_LOCK_LOG;
 use cluster_tests::cluster::sql::{self, LOCK_WAITERS_SQL, SqlSession};
 use cluster_tests::support::poll;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
@@ -92,7 +93,7 @@ async fn locked_table_delays_only_its_own_requests() {
     get.send().await.expect_problem(504, "deadline-exceeded");
     drop(holder);
     findings::wait_for_none(&client).await;
-    cluster.finish(&["lock timeout", "failed to count rows and bytes", r#""code":"deadline-exceeded""#]).await;
+    cluster.finish(&[TABLE_LOCK_LOG, "failed to count rows and bytes", r#""code":"deadline-exceeded""#]).await;
 }
 
 /// A row lock keeps the first request in the table's queue running after the table's lock has ended.

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use cluster_tests::cluster::logs::TABLE_LOCK_LOG;
 use cluster_tests::cluster::sql::LOCK_WAITERS_SQL;
 use cluster_tests::data::wordnet;
 use cluster_tests::{Cluster, ClusterOptions, TestClient};
@@ -101,7 +102,7 @@ async fn client_disconnect_cancels_search_and_frees_connection() {
         assert_eq!(client.post(SEARCH_PATH, &search(locked)).await.expect(200).json()["complete"], true);
     }
     drop((holder, observer));
-    cluster.finish(&[]).await;
+    cluster.finish(&[TABLE_LOCK_LOG]).await;
 }
 
 async fn schema_of(client: &TestClient, namespace: &str) -> String {
